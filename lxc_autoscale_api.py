@@ -86,6 +86,11 @@ SLOW_SECONDS = 30  # after which a command no longer keeps power requests and se
 STATE_SECONDS = 3  # for a container to run or have stopped after its command
 HA_SECONDS = 300  # the same, if Proxmox HA has to do it
 CERTIFICATE_SECONDS = 86400  # after which the certificate is read again
+HEALTH_SECONDS = 10  # for which the result of a health check is cached
+ID_REUSE_SECONDS = 60  # before the id of a deleted container is given to a clone
+REQUEST_SECONDS = 10  # for a request to arrive, and for the TLS handshake
+KEEP_ALIVE_SECONDS = 130  # between two requests; common proxies keep a connection for 120 s
+RESPONSE_SECONDS = 30  # for the client to receive a response
 
 MIB = 1 << 20
 GIB = 1 << 30
@@ -766,11 +771,11 @@ class Operation:
         free = free_ids()
         with turns:
             # Not one that was just deleted: clients repeat a deletion if its answer is lost.
-            now = time.monotonic()
+            recently = time.monotonic() - ID_REUSE_SECONDS
             used = {
                 vm_id
                 for other in operations.values()
-                if not other.ended or (other.outcome != NOTHING_DONE and now < other.ended + 60)
+                if not other.ended or (other.outcome != NOTHING_DONE and other.ended > recently)
                 for vm_id in other.vm_ids
             }
             vm_id = next((vm_id for vm_id in free if vm_id not in used), None)
@@ -1136,7 +1141,7 @@ def check_health() -> Answer:
     global last_health
     with probing:
         started = time.monotonic()
-        if started < last_health[0] + 10:
+        if started < last_health[0] + HEALTH_SECONDS:
             return last_health[1]
         try:
             step = run_on(Node("localhost"), ["pct", "list"], reads=True)
@@ -1146,7 +1151,7 @@ def check_health() -> Answer:
         detail = error or f"pct list answered in {time.monotonic() - started:.2f} s"
         body = Row(status="unhealthy" if error else "healthy", timestamp=utc(time.time()))
         body["checks"] = {"lxc_commands": {"ok": not error, "detail": detail}}
-        later = {"Retry-After": "10"} if error else {}
+        later = {"Retry-After": str(math.ceil(HEALTH_SECONDS))} if error else {}
         last_health = time.monotonic(), json_answer(503 if error else 200, body, later)
         return last_health[1]
 
@@ -2601,15 +2606,6 @@ def head_of(answer: Answer, close: bool) -> bytes:
     ).encode("latin-1", "replace")
 
 
-# The phases of a connection, and how many seconds each may take.
-PHASES = {
-    "opens": 10,  # until the first byte, or the end of the TLS handshake
-    "waits": 130,  # for the next request: proxies keep theirs for 120 s
-    "reads": 10,  # a whole request
-    "works": math.inf,
-    "answers": 30,  # until the client has received the answer
-    "closes": 1,  # until the client has closed, too
-}
 handlers: set[Handler] = set()  # one for each connection
 
 
@@ -2661,7 +2657,7 @@ class Server(ThreadingHTTPServer):
         waiting = [other for other in list(handlers) if other.phase in ("opens", "waits")]
         if waiting:
             longest = min(waiting, key=lambda other: other.since)
-            longest.enter("closes")
+            longest.enter("closes", 1)
             longest.shut()
         return bool(waiting)
 
@@ -2678,7 +2674,7 @@ class Server(ThreadingHTTPServer):
         if "WATCHDOG_USEC" in os.environ:
             notify("WATCHDOG=1")
         for handler in list(handlers):
-            if now > handler.since + PHASES[handler.phase]:
+            if now > handler.deadline:
                 handler.shut()
 
 
@@ -2687,9 +2683,10 @@ class Handler(BaseRequestHandler):
 
     query: str
 
-    def enter(self, phase: str) -> None:
-        self.phase = phase
+    def enter(self, phase: str, seconds: float) -> None:
         self.since = time.monotonic()
+        self.deadline = self.since + seconds
+        self.phase = phase
 
     def shut(self) -> None:
         """End this phase from another thread: the next read or write fails."""
@@ -2700,7 +2697,7 @@ class Handler(BaseRequestHandler):
     def handle(self) -> None:
         self.connection = self.request
         self.peer = self.client_address[0]
-        self.enter("opens")
+        self.enter("opens", REQUEST_SECONDS)
         handlers.add(self)
         with suppress(OSError):  # the client has left, or fails the TLS handshake
             tls = settings["tls"]
@@ -2710,7 +2707,7 @@ class Handler(BaseRequestHandler):
                 secured.do_handshake()
             with self.connection.makefile("rb") as self.file:
                 while self.handle_one_request():
-                    self.enter("waits")
+                    self.enter("waits", KEEP_ALIVE_SECONDS)
 
     def finish(self) -> None:
         handlers.discard(self)
@@ -2723,19 +2720,19 @@ class Handler(BaseRequestHandler):
         self.closes = True
         if not self.file.peek(1):  # the client has left
             return False
-        self.enter("reads")
+        self.enter("reads", REQUEST_SECONDS)
         try:
             self.read_request()
         except Problem as problem:
             is_change = self.method in ("POST", "DELETE")
             self.respond(problem.answer(NOTHING_DONE if is_change else None))
-            self.enter("closes")
+            self.enter("closes", 1)
             self.connection.shutdown(socket.SHUT_WR)
             # Closing with unread bytes would discard the answer.
             while self.connection.recv(65536) and time.monotonic() < self.since + 1:
                 pass
             return False
-        self.enter("works")
+        self.enter("works", math.inf)
         self.respond(answer(self))
         return not self.closes
 
@@ -2775,7 +2772,7 @@ class Handler(BaseRequestHandler):
         line = f"{self.client} {self.method} {self.path[:200]} {answer.status} {len(body)}"
         access_log.add(f"{line} {took * 1000:.1f} ms")
         self.closes |= stopping.is_set()
-        self.enter("answers")
+        self.enter("answers", RESPONSE_SECONDS)
         self.connection.sendall(head_of(answer, self.closes) + body)
 
 
