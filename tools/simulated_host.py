@@ -1,0 +1,408 @@
+"""A simulated Proxmox VE host or cluster in a directory, for the tests and the demo.
+
+The directory contains:
+
+    bin/        the simulated commands; this is the daemon's whole PATH
+    pve/        /etc/pve
+    cgroup/     /sys/fs/cgroup; a container is running if it has a directory in cgroup/lxc
+    vzdump/     /var/log/vzdump
+    meminfo     /proc/meminfo
+    calls       a log of the commands that were started
+    faults/     failures that a test has injected
+    holds/      commands that a test is holding
+    state/      thin pools and HA services
+"""
+
+import contextlib
+import fcntl
+import functools
+import itertools
+import json
+import marshal
+import os
+import py_compile
+import shlex
+import shutil
+import sys
+import tempfile
+import time
+from collections import namedtuple
+from pathlib import Path
+
+import simulated_commands as commands
+from simulated_commands import write_file
+
+MIB = 1 << 20
+GIB = 1 << 30
+PYTHON = os.path.realpath(sys.executable)
+
+# The only real programs on the daemon's PATH: those that it runs on another node.
+SYSTEM_COMMANDS = ["sh", "cat", "grep", "mktemp", "rm"]
+THIN_POOLS = ["pve/data", "other/more"]
+STORAGE_CFG = """\
+dir: local
+\tpath /var/lib/vz
+
+lvmthin: local-lvm
+\tthinpool data
+\tvgname pve
+\tcontent rootdir,images
+
+lvmthin: second
+\tthinpool more
+\tvgname other
+\tcontent rootdir,images
+
+zfspool: local-zfs
+\tpool rpool/data
+\tcontent rootdir,images
+"""
+MEMINFO_MB = {
+    "MemTotal": 16000,
+    "MemFree": 5,
+    "MemAvailable": 12000,
+    "SwapTotal": 900,
+    "SwapFree": 100,
+}
+
+# The fields of a line in /etc/pve/.rrd, in their order.
+CONTAINER_REPORT = (
+    "uptime", "name", "status", "template", "time", "cpus", "cpu", "maxmem", "mem", "maxdisk",
+    "disk", "netin", "netout", "diskread", "diskwrite",
+)  # fmt: skip
+CONTAINER_REPORT_VE9 = (
+    *CONTAINER_REPORT, "memhost", "cpu_some", "cpu_full", "io_some", "io_full", "memory_some",
+    "memory_full",
+)  # fmt: skip
+NODE_REPORT = (
+    "uptime", "subscription", "time", "load", "cpus", "cpu", "iowait", "memtotal", "memused",
+    "swaptotal", "swapused", "roottotal", "rootused",
+)  # fmt: skip
+
+Call = namedtuple("Call", ["argv", "node", "environment", "umask"])
+
+
+def wait_until(condition, seconds=60):
+    """Return the first true value of a condition, or fail after the timeout."""
+    deadline = time.monotonic() + seconds
+    while not (value := condition()):
+        if time.monotonic() > deadline:
+            raise AssertionError(f"the condition was not met within {seconds} s")
+        time.sleep(0.01)
+    return value
+
+
+def link_commands(directory, names):
+    """Link real programs into a directory that serves as the whole PATH.
+
+    A test must never find a command that changes the machine it runs on, such as a real pct.
+    """
+    for name in names:
+        if path := shutil.which(name):
+            os.symlink(path, Path(directory, name))
+
+
+def write_script(path, text):
+    path.unlink(missing_ok=True)  # it may be a link to a real program
+    path.write_text(text)
+    path.chmod(0o755)
+
+
+@functools.cache
+def commands_bytecode():
+    """Compile the simulated commands once, and not in every process."""
+    with tempfile.TemporaryDirectory() as directory:
+        path = py_compile.compile(commands.__file__, f"{directory}/commands.pyc", doraise=True)
+        return Path(path).read_bytes()
+
+
+class Host:
+    """A single host named `proxmox`, or a cluster of `nodes`. The daemon runs on the first node."""
+
+    def __init__(self, directory, nodes=()):
+        self.directory = Path(directory)
+        self.pve = self.directory / "pve"
+        self.nodes = list(nodes)
+        self.name = nodes[0] if nodes else "proxmox"
+        self.addresses = {node: f"192.0.2.{11 + i}" for i, node in enumerate(nodes)}
+        self.serial_numbers = itertools.count(1)
+
+        for name in ("bin", "lib", "locks", "spare", "tmp", "vzdump"):
+            (self.directory / name).mkdir(parents=True)
+        (self.directory / "locks/alive").touch()
+        (self.directory / "nodename").write_text(self.name)
+        nodes_by_address = {address: node for node, address in self.addresses.items()}
+        commands.write_record(self.directory / "addresses", nodes_by_address)
+        meminfo = "".join(f"{name}:  {size * 1024} kB\n" for name, size in MEMINFO_MB.items())
+        (self.directory / "meminfo").write_text(meminfo)
+        self._install_commands()
+        self._create_state()
+
+    def _install_commands(self):
+        link_commands(self.directory / "bin", SYSTEM_COMMANDS)
+        (self.directory / "lib/simulated_commands.pyc").write_bytes(commands_bytecode())
+        script = (
+            f"#!{PYTHON} -IS\n"
+            "import sys\n"
+            f"sys.path.insert(0, {str(self.directory / 'lib')!r})\n"
+            "from simulated_commands import main\n"
+            "sys.exit(main())\n"
+        )
+        for name in commands.COMMANDS:
+            write_script(self.directory / "bin" / name, script)
+
+    def _create_state(self):
+        for name in ("pve/ha", "cgroup/lxc", "faults", "holds", "state"):
+            (self.directory / name).mkdir(parents=True)
+        (self.directory / "calls").write_bytes(b"")
+        for node in self.nodes or [self.name]:
+            self.add_node_directory(node)
+            for pool in THIN_POOLS:
+                self.fill_pool(pool, 12.5, node=node)
+        (self.pve / "lxc").symlink_to(f"nodes/{self.name}/lxc")
+        (self.pve / "storage.cfg").write_text(STORAGE_CFG)
+        (self.pve / "datacenter.cfg").write_text("keyboard: de\n")
+        if self.nodes:
+            (self.pve / "corosync.conf").write_text("totem {\n}\n")
+        self.set_members()
+        commands.write_vmlist(self.directory)
+        self.reports = {}
+
+    def reset(self):
+        """Return to the initial state: no containers, no faults, and no calls."""
+        self.finish_commands()
+        for name in ("pve", "cgroup", "faults", "holds", "state"):
+            shutil.rmtree(self.directory / name)
+        self._create_state()
+
+    def finish_commands(self):
+        """Release all held commands, and wait until no simulated command is running."""
+        for hold in (self.directory / "holds").iterdir():
+            hold.unlink()
+        with open(self.directory / "locks/alive") as alive:
+            fcntl.flock(alive, fcntl.LOCK_EX)
+
+    def daemon_config(self, port, key, **sections):
+        """Return the text of a configuration file for this host; `sections` are merged into it."""
+        logs = ("log_file", "access_log", "error_log")
+        config = {
+            "server": {"host": "127.0.0.1", "port": port},
+            "authentication": {"api_key": key},
+            "logging": {name: str(self.directory / name) for name in logs},
+            "proxmox": {"pve_dir": str(self.pve), "cgroup_dir": str(self.directory / "cgroup")},
+        }
+        for section, settings in sections.items():
+            config.setdefault(section, {}).update(settings)
+        text = ""
+        for section, settings in config.items():
+            text += f"{section}:\n"
+            text += "".join(f"  {name}: {json.dumps(value)}\n" for name, value in settings.items())
+        return text
+
+    # Containers
+
+    def add(self, vm_id, **options):
+        """Create a container.
+
+        The options are `running`, `node`, `snapshots` (a list of names), `ha` (see `set_ha`),
+        `lines` (raw lines for the configuration file), and any setting of the container, such as
+        `cores=4`. A setting that is None is left out.
+        """
+        self.add_many([vm_id], **options)
+
+    def add_many(self, vm_ids, running=False, node=None, snapshots=(), ha=None, lines=(), **extra):
+        """Create several containers at once, with the options of `add`."""
+        for vm_id in vm_ids:
+            mac = "BC:24:11:" + next(self.serial_numbers).to_bytes(3, "big").hex(":").upper()
+            settings = {
+                "arch": "amd64",
+                "cores": 2,
+                "hostname": f"ct{vm_id}",
+                "memory": 2048,
+                "net0": f"name=eth0,bridge=vmbr0,hwaddr={mac},ip=dhcp,type=veth",
+                "rootfs": f"local-lvm:vm-{vm_id}-disk-0,size=8G",
+                "swap": 512,
+                **extra,
+                "lxc.": "".join(f"{line}\n" for line in lines),
+            }
+            settings = {key: value for key, value in settings.items() if value is not None}
+            sections = {"": settings}
+            for name in snapshots:
+                sections[name] = {**commands.without(settings, "lock"), "snaptime": 1795461031}
+            write_file(self.config_path(vm_id, node or self.name), commands.format_config(sections))
+            self.set_running(vm_id, running)
+            if ha:
+                self.set_ha(vm_id, ha)
+        commands.write_vmlist(self.directory)
+
+    def add_virtual_machine(self, vm_id):
+        write_file(self.pve / f"nodes/{self.name}/qemu-server/{vm_id}.conf", "name: vm\n")
+        commands.write_vmlist(self.directory)
+
+    def config_path(self, vm_id, node=None):
+        """Return the path of a configuration file, by default on the node that has it."""
+        if not node:
+            for path in self.pve.glob(f"nodes/*/lxc/{vm_id}.conf"):
+                return path
+        return self.pve / f"nodes/{node or self.name}/lxc/{vm_id}.conf"
+
+    def append_to_config(self, vm_id, *lines):
+        path = self.config_path(vm_id)
+        write_file(path, path.read_text("utf-8") + "".join(f"{line}\n" for line in lines))
+
+    def _sections(self, vm_id):
+        return commands.parse_config(self.config_path(vm_id).read_text("utf-8"))
+
+    def config(self, vm_id):
+        """Return a container's current settings, as strings."""
+        return self._sections(vm_id)[""]
+
+    def snapshots(self, vm_id):
+        return [name for name in self._sections(vm_id) if name]
+
+    def mac(self, vm_id):
+        return commands.get_option(self.config(vm_id)["net0"], "hwaddr")
+
+    def exists(self, vm_id):
+        return self.config_path(vm_id).exists()
+
+    def cgroup(self, vm_id):
+        return self.directory / f"cgroup/lxc/{vm_id}"
+
+    def is_running(self, vm_id):
+        return commands.is_running(self.directory, vm_id)
+
+    def set_running(self, vm_id, running):
+        """Start or stop a container behind the daemon's back."""
+        commands.set_running(self.directory, vm_id, running)
+
+    # The cluster, HA and storage
+
+    def add_node_directory(self, node):
+        for name in ("lxc", "qemu-server"):
+            (self.pve / "nodes" / node / name).mkdir(parents=True)
+
+    def set_members(self, quorate=True, offline=(), corosync=True):
+        """Write /etc/pve/.members. Without corosync, it lists no nodes."""
+        members = {"nodename": self.name, "version": 4}
+        if self.nodes and corosync:
+            size = len(self.nodes)
+            members["cluster"] = {"name": "lab", "nodes": size, "quorate": int(quorate)}
+            members["nodelist"] = {}
+            for number, node in enumerate(self.nodes, 1):
+                # A node that has not been seen since this host started has no address.
+                online = {"online": 1, "ip": self.addresses[node]}
+                state = {"online": 0} if node in offline else online
+                members["nodelist"][node] = {"id": number, **state}
+        write_file(self.pve / ".members", json.dumps(members, indent=1))
+
+    def set_ha(self, vm_id, states):
+        """Put a container under HA: `states` is (requested, current), or one state for both."""
+        requested, state = (states, states) if isinstance(states, str) else states
+        commands.update_ha(self.directory, vm_id, requested=requested, state=state)
+
+    def disarm_ha(self):
+        """Do what `ha-manager crm-command disarm-ha ignore` does."""
+        (self.directory / "state/ha-disarmed").touch()
+        for vm_id in commands.read_record(self.directory / "state/ha"):
+            commands.update_ha(self.directory, vm_id)
+
+    def fill_pool(self, pool, data_percent, metadata_percent=1.5, node=None):
+        """Set the usage of a thin pool, such as "pve/data". Each pool has 100 GB."""
+        name = f"pool.{node or self.name}.{pool.replace('/', '.')}"
+        columns = {
+            "lv_size": str(100 * GIB),
+            "data_percent": f"{data_percent:.2f}",
+            "metadata_percent": f"{metadata_percent:.2f}",
+        }
+        commands.write_record(self.directory / "state" / name, columns)
+
+    def report_container(self, vm_id, version=9, age=0, **values):
+        """Broadcast a container's usage as pvestatd of that Proxmox VE version does."""
+        values = {"name": f"ct{vm_id}", "status": "running", "template": 0, **values}
+        if version >= 9:
+            self._report(f"pve-vm-9.0/{vm_id}", CONTAINER_REPORT_VE9, age, values)
+        else:
+            self._report(f"pve2.3-vm/{vm_id}", CONTAINER_REPORT, age, values)
+
+    def report_node(self, node, **values):
+        self._report(f"pve-node-9.0/{node}", NODE_REPORT, 0, {"subscription": "", **values})
+
+    def _report(self, key, fields, age, values):
+        if unknown := values.keys() - set(fields):
+            raise TypeError(f"unknown report fields: {unknown}")
+        values["time"] = int(time.time()) - age
+        self.reports[key] = ":".join(str(values.get(field, "U")) for field in fields)
+        lines = "".join(f"{name}:{line}\n" for name, line in self.reports.items())
+        write_file(self.pve / ".rrd", lines + "\n\0")
+
+    # Observing and disturbing the commands
+
+    def calls(self, program=None):
+        """Return a Call for each simulated command that was started, oldest first."""
+        calls = []
+        with open(self.directory / "calls", "rb") as file, contextlib.suppress(EOFError):
+            while True:
+                calls.append(Call(*marshal.load(file)))
+        return [call for call in calls if program in (None, call.argv[0])]
+
+    def changes(self, node=None):
+        """Return the command lines that change a container, as an administrator types them."""
+        return [
+            shlex.join(call.argv)
+            for call in self.calls()
+            if call.argv[0] in ("pct", "ha-manager")
+            and call.argv[1] not in ("list", "status", "config")
+            and node in (None, call.node)
+        ]
+
+    def inject(
+        self,
+        command,
+        target,
+        *,
+        exit_status=255,
+        stdout="",
+        stderr="",
+        works=False,
+        lock=None,
+        running=None,
+    ):
+        """Make a command print this output and exit with this status, until `clear_fault`.
+
+        `command` and `target` are a pct command and a container id, ("ssh", node),
+        ("list", "all") or ("lvs", "all"). A negative exit status is a signal. The command does its
+        normal work first only if `works` is true. `lock` and `running` are the state in which it
+        leaves the container.
+        """
+        fault = {
+            "exit_status": exit_status,
+            "stdout": stdout,
+            "stderr": stderr,
+            "works": works,
+            "lock": lock,
+            "running": running,
+        }
+        commands.write_record(self.directory / f"faults/{command}.{target}", fault)
+
+    def clear_fault(self, command, target):
+        (self.directory / f"faults/{command}.{target}").unlink()
+
+    @contextlib.contextmanager
+    def hold(self, command, target):
+        """Block a command in the middle of its work until the `with` block ends.
+
+        The arguments are those of `inject`; ("ha", id) blocks the HA manager.
+        """
+        path = self.directory / f"holds/{command}.{target}"
+        (self.directory / f"state/held.{command}.{target}").unlink(missing_ok=True)
+        path.touch()
+        try:
+            yield
+        finally:
+            path.unlink()
+
+    def wait_until_held(self, command, target):
+        """Wait until a command is blocked by `hold`, and return its process id."""
+        path = self.directory / f"state/held.{command}.{target}"
+        return int(wait_until(lambda: commands.read_file(path)))
