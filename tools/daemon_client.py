@@ -1,0 +1,196 @@
+"""The daemon as a process on a simulated host, and an HTTP client for the tests."""
+
+import contextlib
+import http.client
+import json
+import os
+import secrets
+import signal
+import socket
+import subprocess
+import sys
+from collections import namedtuple
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+from simulated_commands import read_file, write_file
+from simulated_host import wait_until
+
+KEY = "test-key-0123456789abcdef"
+LAUNCHER = Path(__file__).resolve().with_name("patched_daemon.py")
+TIMEOUT_SECONDS = 60
+
+# `body` is the decoded value if the response is JSON, and otherwise a string.
+Response = namedtuple("Response", ["status", "body", "headers"])
+
+
+def free_port():
+    """Return a free port below the range that the kernel uses for outgoing connections."""
+    while True:
+        port = 10000 + secrets.randbelow(20000)
+        with socket.socket() as probe, contextlib.suppress(OSError):
+            probe.bind(("127.0.0.1", port))
+            return port
+
+
+def daemon_command(bytecode_directory, constants=None, broken=None):
+    """Return the command line, without options, that runs the module with these patches."""
+    patches = json.dumps({"constants": constants or {}, "broken": broken or {}})
+    return [sys.executable, "-IS", "-X", f"pycache_prefix={bytecode_directory}", LAUNCHER, patches]
+
+
+def read_response(sock, method="GET"):
+    """Read one response. The connection stays open."""
+    with http.client.HTTPResponse(sock, method=method) as response:
+        response.begin()
+        body = response.read().decode()
+    if body and response.headers["Content-Type"].startswith("application/json"):
+        body = json.loads(body)
+    return Response(response.status, body, response.headers)
+
+
+def read_until_closed(sock):
+    data = bytearray()
+    while chunk := sock.recv(65536):
+        data += chunk
+    return data.decode()
+
+
+class Client:
+    """Sends each request on a new connection."""
+
+    def __init__(self, port, address="127.0.0.1", source=None, tls=None, network=None):
+        self.port = port
+        self.address = address
+        self.source = source  # the client's own address
+        self.tls = tls  # an ssl.SSLContext
+        self.network = network  # a NetworkNamespace
+
+    def connect(self):
+        family = socket.AF_INET6 if ":" in self.address else socket.AF_INET
+        sock = self.network.socket(family) if self.network else socket.socket(family)
+        try:
+            sock.settimeout(TIMEOUT_SECONDS)
+            if self.source:
+                sock.bind((self.source, 0))
+            sock.connect((self.address, self.port))
+        except OSError:
+            sock.close()
+            raise
+        return self.tls.wrap_socket(sock, server_hostname="localhost") if self.tls else sock
+
+    def is_listening(self):
+        try:
+            self.connect().close()
+        except ConnectionError:
+            return False
+        return True
+
+    def send(self, sock, method, path, body=None, *, key=KEY, headers=None):
+        """Send a request on a connection. A body that is not bytes is sent as JSON."""
+        headers = dict(headers or {})
+        if key is not None:
+            headers["X-API-Key"] = key
+        if body is not None:
+            headers.setdefault("Content-Type", "application/json")
+            if not isinstance(body, bytes):
+                body = json.dumps(body).encode()
+        connection = http.client.HTTPConnection(self.address, self.port)
+        connection.sock = sock
+        connection.request(method, path, body, headers)
+
+    def request(self, method, path, body=None, **options):
+        """Send a request with the options of `send`, and return the Response."""
+        with self.connect() as sock:
+            # The daemon may respond and close before it has read the whole request.
+            with contextlib.suppress(ConnectionError):
+                self.send(sock, method, path, body, **options)
+            return read_response(sock, method)
+
+    def get(self, path, **options):
+        return self.request("GET", path, **options)
+
+    def post(self, path, body, **options):
+        return self.request("POST", path, body, **options)
+
+    def delete(self, path, body=None, **options):
+        return self.request("DELETE", path, body, **options)
+
+    def exchange(self, data):
+        """Send raw bytes, and return all that arrives until the daemon closes the connection."""
+        with self.connect() as sock:
+            sock.sendall(data)
+            return read_until_closed(sock)
+
+
+class Daemon(Client):
+    """A running daemon. `sections` are merged into its configuration file."""
+
+    def __init__(self, host, command, environment=None, network=None, port=None, **sections):
+        super().__init__(port or free_port(), network=network)
+        self.host = host
+        self.config_path = host.directory / "api.yaml"
+        self.write_config(**sections)
+        self.threads = ThreadPoolExecutor(64)
+        prefix = network.prefix if network else []
+        environment = {
+            "PATH": str(host.directory / "bin"),
+            "CREDENTIALS_DIRECTORY": str(host.directory / "no-credentials"),
+            **(environment or {}),
+        }
+        with open(host.directory / "stderr", "a") as stderr:
+            self.process = subprocess.Popen(
+                [*prefix, *command, "--config", self.config_path], env=environment, stderr=stderr
+            )
+        try:
+            wait_until(lambda: self.process.poll() is not None or self.is_listening())
+            if self.process.poll() is not None:
+                raise RuntimeError(f"the daemon did not start: {self.log('stderr')}")
+        except BaseException:
+            self.close()
+            raise
+
+    def client(self, address="127.0.0.1", source=None, tls=None):
+        """Return a client that connects in another way."""
+        return Client(self.port, address, source, tls, self.network)
+
+    def background(self, function, *args, **kwargs):
+        """Call a function in a thread, and return its Future."""
+        return self.threads.submit(function, *args, **kwargs)
+
+    def write_config(self, **sections):
+        write_file(self.config_path, self.host.daemon_config(self.port, KEY, **sections))
+
+    def reload(self):
+        self.process.send_signal(signal.SIGHUP)
+
+    def log(self, name="log_file"):
+        """Return the text of "log_file", "access_log", "error_log" or "stderr"."""
+        return read_file(self.host.directory / name, "")
+
+    def wait_for_log(self, text, name="log_file"):
+        wait_until(lambda: text in self.log(name))
+
+    def print_logs(self):
+        for name in ("stderr", "log_file", "access_log"):
+            print(f"--- {name} of the daemon on port {self.port}")
+            print(*self.log(name).splitlines()[-40:], sep="\n")
+
+    def count_connections(self):
+        """Return the number of sockets that the daemon has open, apart from the listening one."""
+        sockets = 0
+        for path in Path(f"/proc/{self.process.pid}/fd").iterdir():
+            with contextlib.suppress(FileNotFoundError):
+                sockets += os.readlink(path).startswith("socket:")
+        return sockets - 1
+
+    def stop(self, signal_number=signal.SIGTERM):
+        """Send a signal, and return the exit status."""
+        self.process.send_signal(signal_number)
+        return self.process.wait(TIMEOUT_SECONDS)
+
+    def close(self):
+        """Kill the daemon, and wait for its commands and for the background requests."""
+        self.stop(signal.SIGKILL)
+        self.host.finish_commands()
+        self.threads.shutdown()
