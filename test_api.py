@@ -1,2342 +1,3513 @@
-"""Tests of lxc_autoscale_api.py: through its socket, its command line and a simulated host.
+"""Tests of lxc_autoscale_api.py, through its socket, its command line and a simulated host.
 
-    pytest test_api.py                        run the tests
-    python3 test_api.py --demo [PORT]         run the daemon on a simulated host, to try it
+    pytest test_api.py                   run the tests
+    python3 test_api.py --demo [PORT]    run the daemon on a simulated host; needs no pytest
 
-The file has three parts: the commands of the simulated host (pct, ssh), the host and the
-demo, and the tests.
+The simulated host, its commands and the HTTP client are in tools/.
+
+Every test starts with an empty host. Most use container 104, and 105 for its clone. Successful
+responses and command lines are compared as a whole. Errors and warnings are checked for the facts
+that they must contain, because their wording is not part of the API.
 """
-
-import fcntl
-import os
-import sys
-import time
-
-# The simulated commands. The host copies this part, up to the line "END OF COMMANDS", into a
-# module that its commands import. They find the host's folder from their own path.
-
-CGROUP = {
-    "cpu.stat": "usage_usec 31815106\nuser_usec 17492164\nsystem_usec 14322942\n",
-    "memory.current": "629145600\n",
-    "memory.stat": "anon 471859200\nfile 104857600\nshmem 52428800\n",
-    "memory.swap.current": "0\n",
-    "memory.events": "low 0\nhigh 0\nmax 0\noom 3\noom_kill 2\n",
-    "io.stat": "254:0 rbytes=1048576 wbytes=2097152 rios=10 wios=20 dbytes=0 dios=0\n",
-    "pids.current": "12\n",
-    "cpu.pressure": "some avg10=2.38 avg60=0.00 avg300=0.17 total=5745982\n",
-    "memory.pressure": "some avg10=0.00 avg60=0.00 total=0\nfull avg10=9.00 avg60=0.00 total=9\n",
-    "io.pressure": "some avg10=0.63 avg60=0.00 avg300=0.00 total=444610\n",
-}
-FOLDER = os.path.dirname(os.path.dirname(os.path.abspath(sys.argv[0])))
-
-
-class Refused(Exception):
-    """A command's error: its exit status and what it prints on stderr."""
-
-    def __init__(self, code, text):
-        self.code, self.text = code, text
-
-
-def read(path, otherwise=None):
-    try:
-        with open(os.path.join(FOLDER, path)) as file:
-            return file.read()
-    except OSError:
-        return otherwise
-
-
-def write(path, text):
-    path = os.path.join(FOLDER, path)
-    with open(f"{path}.tmp.{os.getpid()}", "w") as file:
-        file.write(text)
-    os.rename(f"{path}.tmp.{os.getpid()}", path)
-
-
-def make_cgroup(folder, vm_id):
-    """Make what the kernel shows of a container that runs."""
-    new = f"{folder}/gone/{vm_id}.{time.time_ns()}"
-    os.makedirs(new + "/ns/init.scope")
-    for name, text in {**CGROUP, "ns/init.scope/cgroup.procs": ""}.items():
-        write(f"{new}/{name}", text)
-    os.rename(new, f"{folder}/cgroup/lxc/{vm_id}")
-
-
-def list_guests(folder):
-    """Write .vmlist, which Proxmox makes from the configurations of all nodes."""
-    rows = [
-        f'"{name[:-5]}": {{ "node": "{node}", "type": "{kind}", "version": 1 }}'
-        for node in os.listdir(f"{folder}/pve/nodes")
-        for guests, kind in (("lxc", "lxc"), ("qemu-server", "qemu"))
-        for name in os.listdir(f"{folder}/pve/nodes/{node}/{guests}")
-        if name.endswith(".conf")
-    ]
-    ids = f',\n"ids": {{\n{",".join(rows)}}}' if rows else ""
-    write(f"{folder}/pve/.vmlist", f'{{"version": {time.time_ns()}{ids}\n}}\n')
-
-
-def members():
-    return eval(read("pve/.members"), {})
-
-
-def this_node():
-    return os.environ.get("SIMULATED_NODE") or members()["nodename"]
-
-
-def bad_parameter(name, text, usage):
-    return Refused(2, f"400 Parameter verification failed.\n{name}: {text}\npct {usage} [OPTIONS]")
-
-
-class Container:
-    """A container's configuration: `sections` has its own values as "", and its snapshots."""
-
-    config_lock = None
-
-    def __init__(self, vm_id, code=2):
-        self.vm_id, self.path = vm_id, f"nodes/{this_node()}/lxc/{vm_id}.conf"
-        text = read("pve/" + self.path)
-        if text is None:
-            raise Refused(code, f"Configuration file '{self.path}' does not exist")
-        self.values = {}
-        self.sections = {"": self.values}
-        section = self.values
-        for line in text.splitlines():
-            if line.startswith("["):
-                section = self.sections[line[1:-1]] = {}
-            elif line.startswith("#"):
-                section["#"] = section.get("#", "") + line + "\n"
-            elif ": " in line:
-                key, section[key] = line.split(": ", 1)
-
-    def save(self):
-        write(
-            "pve/" + self.path,
-            "\n".join(
-                (f"[{name}]\n" if name else "")
-                + values.get("#", "")
-                + "".join(f"{key}: {values[key]}\n" for key in sorted(values) if key != "#")
-                for name, values in self.sections.items()
-            ),
-        )
-
-    def lock(self, reason):
-        """Mark the container as locked for as long as a task takes, as Proxmox does."""
-        if "lock" in self.values:
-            raise Refused(255, f"CT is locked ({self.values['lock']})")
-        if reason:
-            self.values["lock"] = reason
-            self.save()
-            fcntl.flock(self.config_lock, fcntl.LOCK_UN)
-            wait_for_the_test(self.vm_id)
-            fcntl.flock(self.config_lock, fcntl.LOCK_EX)
-            del self.values["lock"]
-
-    def snapshot(self, name):
-        if name not in self.sections or not name:
-            raise Refused(255, f"snapshot '{name}' does not exist")
-        return self.sections[name]
-
-    @property
-    def running(self):
-        return os.path.isdir(f"{FOLDER}/cgroup/lxc/{self.vm_id}")
-
-    def expect(self, running, kind="CT"):
-        if self.running != running:
-            state = "not running" if running else "already running"
-            raise Refused(255, f"{kind} {self.vm_id} {state}")
-
-    def power(self, on):
-        """Start or stop it."""
-        if on and not self.running:
-            make_cgroup(FOLDER, self.vm_id)
-        elif self.running and not on:
-            gone = f"{FOLDER}/gone/{self.vm_id}.{time.time_ns()}"
-            os.rename(f"{FOLDER}/cgroup/lxc/{self.vm_id}", gone)
-
-
-def fault_of(vm_id):
-    """What a test asks of this command for this container, and the file that says so."""
-    path = f"faults/{sys.argv[1]}.{vm_id}"
-    return eval(read(path, "{}"), {}), path
-
-
-def wait_for_the_test(vm_id):
-    (fault, path), latest = fault_of(vm_id), time.monotonic() + 100  # or it outlives the tests
-    while fault.get("hold") and os.path.exists(f"{FOLDER}/{path}") and time.monotonic() < latest:
-        time.sleep(0.01)
-
-
-def pct_list(options):
-    print(f"{'VMID':10} {'Status':10} {'Lock':12} {'Name':20}")
-    for name in sorted(os.listdir(f"{FOLDER}/pve/nodes/{this_node()}/lxc")):
-        if name.endswith(".conf"):
-            each = Container(name[:-5])
-            state = "running" if each.running else "stopped"
-            lock, name = each.values.get("lock", ""), each.values["hostname"]
-            print(f"{each.vm_id:10} {state:10} {lock:12} {name:20}")
-
-
-def pct_status(options, vm_id):
-    print("status:", "running" if Container(vm_id).running else "stopped")
-
-
-def pct_config(options, vm_id):
-    print("\n".join(f"{key}: {value}" for key, value in sorted(Container(vm_id).values.items())))
-
-
-def pct_set(options, vm_id):
-    for name, low, high in (("cores", 1, 8192), ("memory", 16, 1 << 40)):
-        value = int(options.get(name, low))
-        if not low <= value <= high:
-            bound = f"minimum value of {low}" if value < low else f"maximum value of {high}"
-            raise bad_parameter(name, f"value must have a {bound}", "set <vmid>")
-    container = Container(vm_id)
-    container.lock(None)
-    wait_for_the_test(vm_id)
-    if "hwaddr=" not in options.get("net0", "hwaddr="):
-        options["net0"] += ",hwaddr=BC:24:11:DA:9E:35"
-    container.values.update(options)
-    container.save()
-
-
-def in_kib(size):
-    return int(size[:-1]) << 10 * "KMGT".index(size[-1])
-
-
-def pct_resize(options, vm_id, disk, size):
-    container = Container(vm_id)
-    container.lock(None)
-    wait_for_the_test(vm_id)
-    if disk not in container.values:
-        raise Refused(255, f"disk '{disk}' does not exist")
-    volume, _, before = container.values[disk].rpartition("size=")
-    old = in_kib(before)
-    new = in_kib(size.strip("+")) + (old if size.startswith("+") else 0)
-    if new <= old:
-        shrunk = "unable to shrink disk size"
-        raise Refused(255, shrunk if new < old else "disk is already at specified size")
-    unit = max(i for i in range(4) if new % 1024**i == 0)  # the largest that fits
-    container.values[disk] = f"{volume}size={new >> 10 * unit}{'KMGT'[unit]}"
-    container.save()
-    print(f"  Size of logical volume pve/vm-{vm_id}-disk-0 changed from {before}iB.")
-    print(f"  Logical volume pve/vm-{vm_id}-disk-0 successfully resized.")
-
-
-def pct_snapshot(options, vm_id, name):
-    wrong = "value may only be 40 characters long" if len(name) > 40 else None
-    if len(name) < 2 or not name[0].isalpha() or not name.replace("-", "_").isidentifier():
-        wrong = f"invalid format - invalid configuration ID '{name}'\n"
-    if wrong:
-        raise bad_parameter("snapname", wrong, "snapshot <vmid> <snapname>")
-    if name in ("current", "vzdump"):
-        raise Refused(2, f"unable to use snapshot name '{name}' (reserved name)")
-    container = Container(vm_id, 255)
-    if name in container.sections:
-        raise Refused(255, f"snapshot name '{name}' already used")
-    container.lock("snapshot")
-    lines = options.get("description", "").splitlines()
-    container.sections[name] = {
-        **container.values,
-        "#": "".join("#" + line.replace(":", "%3A") + "\n" for line in lines),
-        "snaptime": str(int(time.time())),
-    }
-    container.values["parent"] = name
-    container.save()
-    print("  WARNING: You have not turned on protection against thin pools running out of space.")
-    print(f'  Logical volume "snap_vm-{vm_id}-disk-0_{name}" created.')
-
-
-def pct_delsnapshot(options, vm_id, name):
-    container = Container(vm_id, 255)
-    gone = container.snapshot(name)
-    container.lock("snapshot-delete")
-    del container.sections[name]
-    for values in container.sections.values():
-        if values.pop("parent", None) == name and "parent" in gone:
-            values["parent"] = gone["parent"]
-    container.save()
-
-
-def pct_rollback(options, vm_id, name):
-    container = Container(vm_id, 255)
-    old = container.snapshot(name)
-    container.lock(None)
-    container.power(False)
-    container.lock("rollback")
-    container.values.clear()
-    container.values.update({k: v for k, v in old.items() if k not in ("#", "snaptime")})
-    container.values["parent"] = name
-    container.save()
-    container.power(options.get("start") == "1")
-
-
-def pct_clone(options, vm_id, new_id):
-    source = Container(vm_id, 255)
-    for node in os.listdir(f"{FOLDER}/pve/nodes"):
-        for folder, kind in (("lxc", "CT"), ("qemu-server", "VM")):
-            if os.path.exists(f"{FOLDER}/pve/nodes/{node}/{folder}/{new_id}.conf"):
-                raise Refused(255, f"{kind} {new_id} already exists on node '{node}'")
-    template = "template" in source.values
-    if template and "storage" in options and options.get("full") != "1":
-        raise Refused(2, "parameter 'storage' not allowed for linked clones")
-    if source.running and "snapname" not in options:
-        reason = "Full clone of a running container is only possible from a snapshot"
-        raise Refused(255, reason)
-    values = source.snapshot(options["snapname"]) if "snapname" in options else source.values
-    values = {k: v for k, v in values.items() if k not in ("#", "snaptime", "parent", "template")}
-    values["hostname"] = options.get("hostname", values["hostname"])
-    storage, _, volume = values["rootfs"].replace(f"vm-{vm_id}-", f"vm-{new_id}-").partition(":")
-    values["rootfs"] = options.get("storage", storage) + ":" + volume
-    path = source.path.replace(f"{vm_id}.conf", f"{new_id}.conf")
-    write("pve/" + path, f"hostname: {values['hostname']}\nlock: create\n")
-    list_guests(FOLDER)
-    source.lock("disk")
-    source.save()
-    clone = Container(new_id)
-    clone.values.clear()
-    clone.values.update(values)
-    clone.save()
-    list_guests(FOLDER)
-    print(f"creating a clone of container {vm_id} with ID {new_id}")
-
-
-def pct_destroy(options, vm_id):
-    container = Container(vm_id)
-    if container.values.get("protection") == "1":
-        raise Refused(255, f"can't remove CT {vm_id} - protection mode enabled")
-    container.lock(None)
-    if container.running and options.get("force") != "1":
-        raise Refused(255, f"unable to destroy CT {vm_id} - container is running")
-    container.power(False)
-    container.lock("destroyed")
-    os.unlink(f"{FOLDER}/pve/{container.path}")
-    list_guests(FOLDER)
-
-
-def pct_power(options, vm_id):
-    """start, stop, shutdown and reboot"""
-    container, command = Container(vm_id), sys.argv[1]
-    container.lock(None)
-    if command == "start" and "template" in container.values:
-        raise Refused(255, "you can't start a CT if it's a template")
-    container.expect(command != "start", "VM" if command == "reboot" else "CT")
-    wait_for_the_test(vm_id)
-    container.power(False)
-    container.power(command in ("start", "reboot"))
-
-
-def pct(words):
-    """Run one pct command, with the fault that a test asked for."""
-    words, positional, options = iter(words[1:]), [], {}
-    for word in words:
-        if word.startswith("-"):
-            name, _, value = word.lstrip("-").partition("=")
-            options[name] = value or next(words, "1")
-        else:
-            positional.append(word)
-    command = globals().get("pct_" + sys.argv[1], pct_power)
-    fault, _ = fault_of(positional[0] if positional else "all")
-    if fault.get("exit") is None or fault.get("works"):
-        command(options, *positional)
-    else:
-        wait_for_the_test(positional[0] if positional else "all")
-    if "lock" in fault or "runs" in fault:
-        container = Container(positional[0])
-        container.power(fault.get("runs", container.running))
-        if fault.get("lock"):
-            container.values["lock"] = fault["lock"]
-            container.save()
-    sys.stdout.write(fault.get("stdout", ""))
-    sys.stdout.flush()
-    sys.stderr.write(fault.get("stderr", ""))
-    sys.stderr.flush()
-    if fault.get("exit") == -9:
-        os.kill(os.getpid(), 9)
-    return fault.get("exit") or 0
-
-
-def put_under_ha(folder, vm_id, wanted, state):
-    """Write what Proxmox HA is to do with a container, and what it does with it now."""
-    rows = {**eval(read(f"{folder}/ha", "{}"), {}), int(vm_id): (wanted, state)}
-    write(f"{folder}/ha", repr(rows))
-    resources = (f"ct: {each}\n\tgroup a\n\tstate {row[0]}\n\n" for each, row in rows.items())
-    write(f"{folder}/pve/ha/resources.cfg", "".join(resources))
-    status = {f"ct:{each}": {"node": "proxmox", "state": row[1]} for each, row in rows.items()}
-    write(f"{folder}/pve/ha/manager_status", repr({"service_status": status}).replace("'", '"'))
-
-
-def ha_manager(words):
-    """Take a request. Proxmox HA carries it out within a minute, here after a second."""
-    vm_id = next(word for word in words if word.startswith("ct:"))[3:]
-    goal, waiting = "started" if "started" in words else "stopped", "pve/ha/crm_commands"
-    if goal == "started":
-        put_under_ha(FOLDER, vm_id, goal, "stopped")
-    else:
-        write(waiting, read(waiting, "") + f"stop ct:{vm_id} 0\n")
-    if not os.fork():
-        fcntl.flock(Container.config_lock, fcntl.LOCK_UN)
-        time.sleep(1.2)
-        fcntl.flock(Container.config_lock, fcntl.LOCK_EX)
-        Container(vm_id).power(goal == "started")
-        put_under_ha(FOLDER, vm_id, goal, goal)
-        time.sleep(0.5)  # somebody may read one file after the other
-        write(waiting, read(waiting, "").replace(f"stop ct:{vm_id} 0\n", ""))
-
-
-def lvs(words):
-    """Say how large a thin pool is, in bytes, and how many percent of it are in use."""
-    assert words[:-1] == ["--noheadings", "--nosuffix", "--units=b", "-o", "lv_size,data_percent"]
-    found = read(f"pools/{this_node()}.{words[-1].replace('/', '.')}")
-    if found is None:
-        raise Refused(5, f'  Failed to find logical volume "{words[-1]}"')
-    print(f"  {found}")
-
-
-def ssh(words):
-    """Run a command line as another node, refuse as one that is off, or break off within it."""
-    place = next(i for i, word in enumerate(words) if word.startswith("root@"))
-    address, line = words[place][5:], " ".join(words[place + 1 :]).removeprefix("-- ")
-    node = next(name for name, row in members()["nodelist"].items() if row.get("ip") == address)
-    fault, keys = read(f"faults/ssh.{node}"), f"{FOLDER}/pve/nodes/{node}/ssh_known_hosts"
-    assert not os.path.exists(keys) or f"UserKnownHostsFile={keys}" in words
-    assert {"BatchMode=yes", f"HostKeyAlias={node}"} < set(words), "it asks nobody, trusts no other"
-    assert "LogLevel=ERROR" in words, "the node's banner is no warning"
-    assert "StrictHostKeyChecking" not in str(words)
-    if fault == "hangs":
-        time.sleep(60)
-    while fault == "waits":
-        time.sleep(0.01)
-        fault = read(f"faults/ssh.{node}")
-    if fault and fault != "breaks":
-        raise Refused(255, fault)
-    os.umask(0o77)  # as some set it for root; and nothing of this node's environment gets there
-    os.environ.clear()
-    os.environ.update(PATH=f"{FOLDER}/bin", SIMULATED_NODE=node, TMPDIR=f"{FOLDER}/tmp")
-    if fault != "breaks" or "pct" not in line.split():
-        os.execvp("sh", ["sh", "-c", line])
-    if not os.fork():
-        os.setsid()
-        os.execvp("sh", ["sh", "-c", f"({line}) >/dev/null 2>&1"])
-    while os.path.exists(f"{FOLDER}/faults/ssh.{node}"):
-        time.sleep(0.01)
-    raise Refused(255, "client_loop: send disconnect: Broken pipe")
-
-
-def run_command():
-    name, words = os.path.basename(sys.argv[0]), sys.argv[1:]
-    environment = {name: os.environ.get(name) for name in ("LC_ALL", "PATH")}
-    environment["umask"] = oct(os.umask(0o22))
-    assert "CREDENTIALS_DIRECTORY" not in os.environ, "no command needs the daemon's key"
-    with open(f"{FOLDER}/calls", "a") as log:
-        log.write(repr((name, this_node(), words, environment)) + "\n")
-    try:
-        if name in ("ssh", "lvs"):
-            return globals()[name](words)
-        locked = words[1] if words[1:] and name == "pct" else "all"
-        with open(f"{FOLDER}/locks/{locked}", "w") as lock:
-            if words[0] not in ("list", "status", "config"):
-                Container.config_lock = lock
-                fcntl.flock(lock, fcntl.LOCK_EX)
-            return pct(words) if name == "pct" else ha_manager(words)
-    except Refused as refused:
-        sys.stdout.flush()
-        sys.stderr.write(refused.text + "\n")
-        return refused.code
-
-
-# END OF COMMANDS
 
 import ast
 import contextlib
+import ctypes
+import hashlib
 import json
-import math
-import secrets
+import os
+import random
+import re
+import select
 import shlex
 import shutil
 import signal
 import socket
+import ssl
 import subprocess
-import tempfile
+import sys
+import time
+from collections import namedtuple
 from pathlib import Path
-
-HERE = Path(__file__).resolve().parent
-MODULE = HERE / "lxc_autoscale_api.py"
-# All that the daemon's commands find besides the simulated ones: what it runs on another node.
-TOOLS = "sh cat grep mktemp rm"
-READS = ("list", "status", "config")
-NO_CREDENTIAL = {"CREDENTIALS_DIRECTORY": "/none"}
-STORAGES = """\
-dir: local
-\tpath /var/lib/vz
-
-lvmthin: local-lvm
-\tthinpool data
-\tvgname pve
-\tcontent rootdir,images
-
-lvmthin: second
-\tthinpool more
-\tvgname other
-\tcontent rootdir,images
-"""
-
-
-def wait_until(condition, seconds=60):
-    """Return a condition's first true value; fail if there is none in time."""
-    end = time.monotonic() + seconds
-    while True:
-        value = condition()
-        if value:
-            return value
-        assert time.monotonic() < end, f"this did not happen within {seconds} s"
-        time.sleep(0.01)
-
-
-def link_tools(folder, names):
-    """Let a folder be all of PATH. No test may find a command that changes this machine."""
-    for path in filter(None, map(shutil.which, names.split())):
-        os.symlink(path, f"{folder}/{os.path.basename(path)}")
-
-
-class Host:
-    """A simulated Proxmox host in a folder; `nodes` are the names of its cluster's nodes."""
-
-    def __init__(self, folder, *nodes):
-        self.folder, self.pve, self.cgroup = Path(folder), f"{folder}/pve", f"{folder}/cgroup"
-        self.name, self.last_id = nodes[0] if nodes else "proxmox", 200
-        folders = ("bin", "lib", "locks", "faults", "gone", "tmp", "cgroup/lxc", "pools", "pve/ha")
-        for each in folders:
-            (self.folder / each).mkdir(parents=True)
-        for node in nodes or [self.name]:
-            for each in ("lxc", "qemu-server"):
-                (self.folder / "pve/nodes" / node / each).mkdir(parents=True)
-            for pool in ("pve/data", "other/more"):
-                self.fill(pool, 12.5, node)
-        os.symlink(f"nodes/{self.name}/lxc", f"{self.pve}/lxc")
-        write(f"{self.pve}/storage.cfg", STORAGES)
-        self.write_members(nodes)
-        list_guests(self.folder)
-        (self.folder / "calls").touch()
-        commands = Path(__file__).read_text().partition("# END OF COMMANDS")[0]
-        (self.folder / "lib/commands.py").write_text(commands)
-        link_tools(self.folder / "bin", TOOLS)
-        for name in ("pct", "ssh", "ha-manager", "lvs"):
-            script = self.folder / "bin" / name
-            script.write_text(
-                f"#!{os.path.realpath(sys.executable)} -IS\nimport sys\n"
-                f"sys.path.insert(0, {str(self.folder / 'lib')!r})\n"
-                "from commands import run_command\nsys.exit(run_command())\n"
-            )
-            script.chmod(0o755)
-
-    def write_members(self, nodes, quorate=1, offline=()):
-        rows = {"nodename": self.name, "version": 4}
-        if nodes:
-            rows["cluster"] = {"name": "lab", "version": 3, "nodes": len(nodes), "quorate": quorate}
-            rows["nodelist"] = {
-                node: {"id": i, "online": int(node not in offline), "ip": f"192.0.2.{10 + i}"}
-                for i, node in enumerate(nodes, 1)
-            }
-            for node in offline:  # not seen since this host started
-                del rows["nodelist"][node]["ip"]
-        write(f"{self.pve}/.members", json.dumps(rows, indent=1))
-
-    def path(self, vm_id, node=None):
-        return self.folder / "pve/nodes" / (node or self.name) / "lxc" / f"{vm_id}.conf"
-
-    def add(self, vm_id=None, running=False, node=None, **values):
-        """Make a container and return its id; a value of None leaves that setting out."""
-        if not vm_id:
-            vm_id = self.last_id = self.last_id + 1
-        values = {
-            "arch": "amd64",
-            "cores": 2,
-            "hostname": f"ct{vm_id}",
-            "memory": 2048,
-            "net0": "name=eth0,bridge=vmbr0,hwaddr=BC:24:11:6A:66:47,ip=dhcp,type=veth",
-            "rootfs": f"local-lvm:vm-{vm_id}-disk-0,size=8G",
-            "swap": 512,
-            **values,
-        }
-        lines = (f"{key}: {values[key]}\n" for key in sorted(values) if values[key] is not None)
-        write(self.path(vm_id, node), "".join(lines))
-        list_guests(self.folder)
-        if running:
-            make_cgroup(self.folder, vm_id)
-        return vm_id
-
-    def sections(self, vm_id, node=None):
-        """Return a container's configuration as {"": its own, name: a snapshot's}."""
-        found = {}
-        for part in ("\n" + self.path(vm_id, node).read_text()).split("\n["):
-            name, _, text = part.partition("]\n") if found else ("", "", part)
-            lines = (line.partition(": ") for line in text.splitlines() if ": " in line)
-            found[name] = {key: value for key, _, value in lines}
-        return found
-
-    def conf(self, vm_id, node=None):
-        return self.sections(vm_id, node)[""]
-
-    def running(self, vm_id):
-        return (self.folder / "cgroup/lxc" / str(vm_id)).is_dir()
-
-    def fill(self, pool, percent, node=None):
-        """Set how much of a node's thin pool of 100 GB is in use."""
-        name = f"{node or self.name}.{pool.replace('/', '.')}"
-        write(f"{self.folder}/pools/{name}", f"{100 << 30} {percent:.2f}")
-
-    def calls(self):
-        """Return the commands that ran, as (name, node, words, environment)."""
-        # The last line may be half written.
-        return [*map(ast.literal_eval, (self.folder / "calls").read_text().split("\n")[:-1])]
-
-    def power(self, vm_id, on):
-        """Start or stop a container without pct, as Proxmox HA or somebody else does."""
-        if on:
-            make_cgroup(self.folder, vm_id)
-        else:
-            os.rename(f"{self.cgroup}/lxc/{vm_id}", f"{self.folder}/gone/{vm_id}.{time.time_ns()}")
-
-
-def settings_text(host, port, key, **sections):
-    """Return a settings file for a simulated host; `sections` add to what it needs."""
-    settings = {
-        "server": {"host": "127.0.0.1", "port": port},
-        "authentication": {"api_key": key},
-        "logging": {n: f"{host.folder}/{n}" for n in ("log_file", "access_log", "error_log")},
-        "proxmox": {"pve_dir": host.pve, "cgroup_dir": host.cgroup},
-    }
-    for name, values in sections.items():
-        settings.setdefault(name, {}).update(values)
-    return "".join(
-        f"{name}:\n" + "".join(f"  {key}: {json.dumps(value)}\n" for key, value in values.items())
-        for name, values in settings.items()
-    )
-
-
-def run(line, **more):
-    """Run a command line and return its exit status and what it printed."""
-    return subprocess.run(line, check=False, capture_output=True, text=True, **more)
-
-
-def answers(port):
-    with contextlib.suppress(OSError), socket.create_connection(("127.0.0.1", port), 5):
-        return True
-    return False
-
-
-def broadcast(host, *rows, nodes=()):
-    """Write what pvestatd of each node broadcasts: values in the order of Proxmox VE 9 and 8."""
-    tables = {"pve-node-9.0": dict(nodes)}
-    tables |= {"pve-vm-9.0": {row[0]: row[1:] for row in rows if len(row) > 20}}
-    tables |= {"pve2.3-vm": {row[0]: row[1:] for row in rows if len(row) < 20}}
-    lines = [
-        f"{kind}/{name}:{':'.join(map(str, values))}\n"
-        for kind, table in tables.items()
-        for name, values in table.items()
-    ]
-    write(f"{host.pve}/.rrd", "".join(lines) + "\n\0")
-
-
-def changes_in(calls):
-    """Return those of a host's commands that change something, as an administrator types them."""
-    return [
-        shlex.join([name, *words])
-        for name, _, words, _ in calls
-        if name in ("pct", "ha-manager") and words[0] not in READS
-    ]
-
-
-def let_work(host, seconds):
-    """Let the running containers work for some seconds, and write what the daemon reads of it.
-
-    Visitors come and go in waves of three minutes. They want so many processors, and share what
-    all containers with the same tags have.
-    """
-    now, running, rows, busy = time.time(), {}, [], 0
-    for vm_id in os.listdir(f"{host.cgroup}/lxc"):
-        with contextlib.suppress(FileNotFoundError):  # it has just been destroyed
-            running[vm_id] = {"tags": "", "cores": os.cpu_count(), **host.conf(vm_id)}
-    for vm_id, values in running.items():
-        alike = [int(row["cores"]) for row in running.values() if row["tags"] == values["tags"]]
-        wanted = 1 + 0.8 * math.sin(now / 180 * math.tau + len(values["tags"]))
-        share = min(1, wanted / sum(alike))
-        waits = max(0, 1 - sum(alike) / wanted)
-        cores, memory = int(values["cores"]), int(values["memory"]) << 20
-        used = min(int(memory * 0.95), int(300 + 600 * wanted / len(alike)) << 20)
-        cgroup = Path(host.cgroup, "lxc", vm_id)
-        with contextlib.suppress(FileNotFoundError):  # it has just been stopped
-            worked = int((cgroup / "cpu.stat").read_text().split()[1])  # in microseconds
-            worked += int(share * cores * seconds * 1e6)
-            waited = int((cgroup / "cpu.pressure").read_text().split("=")[-1])
-            waited += int(waits * seconds * 1e6)
-            pressure = f"some avg10={waits * 100:.2f} avg60=0.00 avg300=0.00 total={waited}\n"
-            traffic = worked // 10, worked * 2, worked // 100, worked // 30
-            write(cgroup / "cpu.stat", f"usage_usec {worked}\n")
-            write(cgroup / "cpu.pressure", pressure)
-            write(cgroup / "memory.current", f"{used + (100 << 20)}\n")  # with the page cache
-            write(cgroup / "io.stat", f"254:0 rbytes={traffic[2]} wbytes={traffic[3]} rios=1\n")
-            uptime = int(now - os.stat(cgroup / "ns").st_mtime)
-            disk = 8 << 30, (2 << 30) + worked * 10 % (1 << 30)
-            use = cores, share, memory, used, *disk, *traffic
-            rows.append((vm_id, uptime, values["hostname"], "running", 0, int(now), *use))
-            busy += share * cores / os.cpu_count()
-    node = (0, "", int(now), 0, os.cpu_count(), min(1, busy))
-    broadcast(host, *rows, nodes={host.name: node})
-
-
-DEMO = """\
-A simulated host with the containers 104 and 106 (running) and 107 (stopped); its files: {folder}
-Visitors come and go in waves of three minutes; a clone of 104 takes half of its visitors.
-Stop with Ctrl-C. To try it, in another terminal:
-
-KEY={key}
-curl -sS {url}/health/check
-curl -sS -H "X-API-Key: $KEY" {url}/routes
-curl -sS -H "X-API-Key: $KEY" {url}/resource/vm/list
-curl -sS -H "X-API-Key: $KEY" "{url}/resource/vm/status?vm_id=104"
-curl -sS -H "X-API-Key: $KEY" "{url}/resource/vm/config?vm_id=104"
-{post} '{{"vm_id": 104, "cores": 1}}' {url}/scale/cores
-{post} '{{"vm_id": 104, "memory": 4096}}' {url}/scale/ram
-{post} '{{"vm_id": 104, "disk_size": 5}}' {url}/scale/storage/increase
-{post} '{{"vm_id": 104, "snapshot_name": "backup_20241224"}}' {url}/snapshot/create
-curl -sS -H "X-API-Key: $KEY" "{url}/snapshot/list?vm_id=104"
-{post} '{{"vm_id": 104, "snapshot_name": "backup_20241224"}}' {url}/snapshot/rollback
-{post} '{{"vm_id": 104, "snapshot_name": "backup_20241224"}}' -X DELETE {url}/snapshot/delete
-{post} '{{"vm_id": 104, "new_vm_id": 105, "new_vm_name": "test_clone"}}' {url}/clone/create
-{post} '{{"vm_id": 105}}' -X DELETE {url}/clone/delete
-curl -sS -H "X-API-Key: $KEY" "{url}/resource/node/status?node_name=proxmox"
-curl -sS -H "X-API-Key: $KEY" {url}/resource/cluster/status
-curl -sS {url}/metrics | grep 104
-
-Proxmox's commands that your requests lead to:
-"""
-
-
-def demo(port=5001):
-    """Run the daemon on a simulated host until it is interrupted."""
-    while answers(port):
-        port += 1
-        print(f"Something listens on port {port - 1} already. This demo uses port {port}.")
-    for number in (signal.SIGINT, signal.SIGTERM):
-        signal.signal(number, signal.default_int_handler)
-    key = secrets.token_hex(16)
-    with tempfile.TemporaryDirectory(prefix="lxc_autoscale_api_demo_") as folder:
-        host = Host(folder)
-        host.add(104, running=True, hostname="web-01", tags="web")
-        host.add(106, running=True, hostname="db-01", cores=4, memory=8192, tags="db")
-        host.add(107, hostname="batch", cores=None, tags="batch")
-        let_work(host, 60)
-        path = host.folder / "api.yaml"
-        path.write_text(settings_text(host, port, key))
-        daemon = subprocess.Popen(
-            [sys.executable, str(MODULE), "--config", str(path)],
-            env={**os.environ, "PATH": f"{folder}/bin"},
-        )
-        try:
-            wait_until(lambda: daemon.poll() is not None or answers(port))
-            if daemon.poll() is None:
-                url = f"http://127.0.0.1:{port}"
-                post = 'curl -sS -H "X-API-Key: $KEY" -H "Content-Type: application/json" -d'
-                print(DEMO.format(folder=folder, key=key, url=url, post=post), flush=True)
-            with open(host.folder / "calls") as calls:
-                text = ""
-                while daemon.poll() is None:
-                    let_work(host, 0.5)
-                    *lines, text = (text + calls.read()).split("\n")
-                    for line in changes_in(map(ast.literal_eval, lines)):
-                        print(line, flush=True)
-                    time.sleep(0.5)
-            return daemon.returncode
-        except KeyboardInterrupt:
-            print("stopping")
-        finally:
-            daemon.terminate()
-            daemon.wait()
-    return 0
-
+from unittest.mock import ANY
 
 if __name__ == "__main__":
     if sys.argv[1:2] != ["--demo"]:
         sys.exit(__doc__)
-    sys.exit(demo(*map(int, sys.argv[2:3])))
-
-import hashlib
-import http.client
-import operator
-import random
-import re
-import select
-import ssl
-from collections import namedtuple
-from concurrent.futures import ThreadPoolExecutor
+    demo_path = Path(__file__).resolve().parent / "tools/demo.py"
+    os.execv(sys.executable, [sys.executable, demo_path, *sys.argv[2:]])
 
 import pytest
 
-KEY, READ_KEY = "test-key-0123456789abcdef", "read-key-0123456789abcdef"
-WRONG_KEY = {"status": "error", "error": "Missing or invalid API key"}
-# How units of earlier versions start the module; between that, a test can change its constants.
-IMPORT = (
-    "import sys; del sys.argv[0]; sys.path.append({!r}); import lxc_autoscale_api as module; "
-    "module.__dict__.update({}); from lxc_autoscale_api import main; sys.exit(main())"
+import network_namespace
+from daemon_client import KEY, Daemon, daemon_command, free_port, read_response
+from simulated_commands import CGROUP_FILES, write_file
+from simulated_host import (
+    GIB,
+    MIB,
+    PYTHON,
+    SYSTEM_COMMANDS,
+    Host,
+    link_commands,
+    wait_until,
+    write_script,
 )
+
+HERE = Path(__file__).resolve().parent
+MODULE = HERE / "lxc_autoscale_api.py"
+READ_KEY = "read-key-0123456789abcdef"
+OTHER_KEY = "other-key-0123456789abcdef"
+NODES = ("pve1", "pve2", "pve3", "pve4")
+ASYNC = {"Prefer": "respond-async"}
+
 # What install.sh, the lines that it prints, and the README's examples run.
-SHELL_TOOLS = f"""{TOOLS} awk chmod cp curl cut date dirname getent head hostname id ln ls mkdir
-    mv od openssl rmdir sed sleep sort ss stat tail tee touch tr wc"""
-Reply = namedtuple("Reply", "status body headers")
+SHELL_COMMANDS = [
+    *SYSTEM_COMMANDS, "awk", "chmod", "cp", "curl", "cut", "date", "dirname", "getent", "head",
+    "hostname", "id", "ln", "ls", "mkdir", "mv", "od", "openssl", "rmdir", "sed", "sleep", "sort",
+    "ss", "stat", "tail", "tee", "touch", "tr", "wc",
+]  # fmt: skip
+
+# Fixtures
 
 
 @pytest.fixture(scope="session")
 def bytecode(tmp_path_factory):
-    """A folder for the module's bytecode, so that it is compiled once and leaves no files."""
+    """A directory for the module's bytecode, so that it is compiled only once."""
     return tmp_path_factory.mktemp("bytecode")
 
 
 @pytest.fixture(scope="session")
-def command_line(bytecode):
-    """Run the module with options until it ends."""
-
-    def run_it(*options, limits=(), **values):
-        line = python_line(bytecode, *options, limits=limits)
-        return run(line, timeout=60, env={**os.environ, "PATH": "/none", **values})
-
-    return run_it
-
-
-def python_line(bytecode, *options, limits=()):
-    code = IMPORT.format(str(HERE), dict(limits))
-    start = [sys.executable, "-X", f"pycache_prefix={bytecode}", "-Ic", code]
-    return [*start, "lxc_autoscale_api.py", *map(str, options)]
-
-
-def free_port():
-    """Return a port below those that the kernel gives to outgoing connections."""
-    while True:
-        port = 10000 + secrets.randbelow(20000)
-        with socket.socket() as probe, contextlib.suppress(OSError):
-            probe.bind(("127.0.0.1", port))
-            return port
-
-
-class Daemon:
-    """The daemon as a process on a simulated host, and a client for it."""
-
-    def __init__(self, host, bytecode, env=None, line=None, limits=(), **sections):
-        self.host, self.port, self.address, self.context = host, free_port(), "127.0.0.1", None
-        self.source = None  # the address that it is asked from
-        self.settings = host.folder / "api.yaml"
-        self.settings.write_text(settings_text(host, self.port, KEY, **sections))
-        with open(host.folder / "stderr", "w") as stderr:
-            self.process = subprocess.Popen(
-                line or python_line(bytecode, "--config", self.settings, limits=limits),
-                env={**os.environ, "PATH": f"{host.folder}/bin", **NO_CREDENTIAL, **(env or {})},
-                stderr=stderr,
-            )
-        try:
-            wait_until(lambda: self.process.poll() is not None or answers(self.port))
-            assert self.process.poll() is None, (host.folder / "stderr").read_text()
-        except BaseException:
-            self.stop(signal.SIGKILL)
-            raise
-
-    def connect(self):
-        sock = socket.create_connection((self.address, self.port), 60, self.source)
-        return self.context.wrap_socket(sock, server_hostname="localhost") if self.context else sock
-
-    def ask(self, method, path, body=None, key=KEY, **headers):
-        """Send a request; a body that is no bytes is sent as JSON."""
-        headers = {name.replace("_", "-"): value for name, value in headers.items()}
-        if key:
-            headers["X-API-Key"] = key
-        if body is not None:
-            headers.setdefault("Content-Type", "application/json")
-            body = body if isinstance(body, bytes) else json.dumps(body).encode()
-        with contextlib.closing(http.client.HTTPConnection("127.0.0.1", self.port)) as connection:
-            connection.sock = self.connect()
-            connection.request(method, path, body, headers)
-            answer = connection.getresponse()
-            text = answer.read().decode()
-            is_json = text and answer.headers["Content-Type"].startswith("application/json")
-            return Reply(answer.status, json.loads(text) if is_json else text, answer.headers)
-
-    def get(self, path, **options):
-        return self.ask("GET", path, **options)
-
-    def post(self, path, _key=KEY, **body):
-        return self.ask("POST", path, body, _key)
-
-    def delete(self, path, **body):
-        return self.ask("DELETE", path, body)
-
-    def raw(self, *pieces):
-        """Send bytes as they are; return all that comes until the daemon closes."""
-        with self.connect() as sock:
-            for piece in pieces:
-                sock.sendall(piece)
-            return b"".join(iter(lambda: sock.recv(65536), b"")).decode()
-
-    def has_room(self):
-        """Whether another connection is not refused."""
-        with contextlib.suppress(OSError, http.client.HTTPException):
-            return self.get("/none").status == 404
-
-    def log(self, name="log_file"):
-        with contextlib.suppress(FileNotFoundError):
-            return (self.host.folder / name).read_text()
-        return ""
-
-    def stop(self, number=signal.SIGTERM):
-        """Return the exit status."""
-        if self.process.poll() is None:
-            self.process.send_signal(number)
-        return self.process.wait(60)
-
-    def calls(self, vm_id, every=False):
-        """Return the commands for a container, by default the changes: `set 104 --cores 4`."""
-        return [
-            re.sub(r" --?(\w+)[ =]", r" --\1 ", " ".join(words))
-            for name, _, words, _ in self.host.calls()
-            if {str(vm_id), f"ct:{vm_id}"} & {*words} and (every or words[0] not in READS)
-        ]
-
-    def fault(self, command, vm_id, **fault):
-        write(f"{self.host.folder}/faults/{command}.{vm_id}", repr(fault))
-
-    @contextlib.contextmanager
-    def held(self, command, vm_id, **fault):
-        """Let a command begin and wait until the block ends."""
-        self.fault(command, vm_id, hold=True, **fault)
-        try:
-            yield lambda: wait_until(lambda: self.begun(command, vm_id))
-        finally:
-            (self.host.folder / f"faults/{command}.{vm_id}").unlink()
-
-    def begun(self, command, vm_id):
-        return any(call.startswith(f"{command} {vm_id}") for call in self.calls(vm_id))
-
-
-@pytest.fixture(scope="module")
-def start(bytecode, tmp_path_factory):
-    """Start daemons with settings of their own; they end with the module."""
-    with contextlib.ExitStack() as stack:
-
-        def begin(nodes=(), host=None, **options):
-            host = host or Host(tmp_path_factory.mktemp("host"), *nodes)
-            daemon = Daemon(host, bytecode, **options)
-            stack.callback(daemon.stop, signal.SIGKILL)
-            return daemon
-
-        yield begin
-
-
-@pytest.fixture(scope="module")
-def api(start):
-    """The daemon that serves most tests."""
-    return start(authentication={"read_only_keys": [READ_KEY]})
-
-
-BESIDE = {}  # tests that mostly wait, by name
-
-
-def beside_the_others(test):
-    """Let a test run in a thread, beside those before it."""
-    BESIDE[test.__name__] = test
-
-    def wait_for_it(results):
-        results[test.__name__].result()
-
-    return wait_for_it
-
-
-@pytest.fixture(scope="module", autouse=True)
-def results(request, start, tmp_path_factory):
-    """Begin the tests in BESIDE that were asked for; return {name: future}."""
-
-    def run_test(test):
-        names = test.__code__.co_varnames[: test.__code__.co_argcount]
-        tmp_path = tmp_path_factory.mktemp("beside")
-        with (
-            installing(tmp_path) if "installer" in names else contextlib.nullcontext() as installer
-        ):
-            values = {"start": start, "tmp_path": tmp_path, "installer": installer}
-            values["api"] = start() if "api" in names else None  # one of its own
-            test(*(values[name] for name in names))
-
-    names = {item.name for item in request.session.items}
-    with ThreadPoolExecutor(3) as pool:
-        yield {name: pool.submit(run_test, test) for name, test in BESIDE.items() if name in names}
-
-
-# Endpoints: the answer, and the container afterwards
-
-
-def test_an_increase_with_current_size_counts_once(api):
-    vm_id = api.host.add()
-    body = {"vm_id": vm_id, "disk_size": 5, "current_size": 8}
-    with ThreadPoolExecutor(2) as pool:
-        replies = list(pool.map(lambda _: api.post("/scale/storage/increase", **body), range(2)))
-    assert sorted(reply.status for reply in replies) == [200, 409]
-    assert api.calls(vm_id) == [f"resize {vm_id} rootfs 13G"], "the size to reach"
-    assert api.host.conf(vm_id)["rootfs"].endswith("size=13G")
-
-
-def test_a_snapshot_from_creation_to_deletion(api):
-    vm_id = api.host.add(running=True)
-    for name, options in [("backup_20241224", {}), ("second", {"description": "a: b\nc"})]:
-        reply = api.post("/snapshot/create", vm_id=vm_id, snapshot_name=name, **options)
-        message = f"Snapshot '{name}' created for VM {vm_id}"
-        assert reply.body == {"status": "success", "message": message}
-    again = api.post("/snapshot/create", vm_id=vm_id, snapshot_name="second")
-    assert (again.status, again.body["outcome"]) == (409, "nothing_done")
-    rows = api.get(f"/snapshot/list?vm_id={vm_id}").body
-    assert rows["message"] == f"Found 2 snapshots for VM {vm_id}"
-    first, second = rows["data"]
-    assert re.fullmatch(r"\d{4}-\d\d-\d\dT\d\d:\d\d:\d\dZ", first.pop("timestamp"))
-    assert first == {"name": "backup_20241224", "description": None, "parent": None, "state": None}
-    assert (second["description"], second["parent"]) == ("a: b\nc", "backup_20241224")
-
-    api.post("/scale/cores", vm_id=vm_id, cores=7)
-    reply = api.post("/snapshot/rollback", vm_id=vm_id, snapshot_name="second")
-    assert reply.body["message"] == f"Rolled back VM {vm_id} to snapshot 'second'"
-    assert api.host.conf(vm_id)["cores"] == "2"
-    assert api.host.running(vm_id), "a container that ran is started again"
-
-    reply = api.delete("/snapshot/delete", vm_id=vm_id, snapshot_name="backup_20241224")
-    assert reply.body["message"] == f"Snapshot 'backup_20241224' of VM {vm_id} deleted"
-    assert list(api.host.sections(vm_id)) == ["", "second"]
-    for method, path in [("DELETE", "/snapshot/delete"), ("POST", "/snapshot/rollback")]:
-        gone = api.ask(method, path, {"vm_id": vm_id, "snapshot_name": "none"})
-        assert (gone.status, gone.body["outcome"]) == (404, "nothing_done")
-    assert api.host.running(vm_id)
-
-
-NET = "name=eth0,bridge=vmbr0,gw=192.0.2.1,hwaddr=BC:24:11:6A:66:47,ip=192.0.2.{}/24,type=veth"
-
-
-def clone(api, source, **parameters):
-    """Clone a new container; return (runs, ip, gateway, warnings) of the clone, and delete both."""
-    vm_id = api.host.add(**source)
-    api.host.last_id = new_id = vm_id + 1
-    body = {"vm_id": vm_id, "new_vm_id": new_id, "new_vm_name": "test_clone", **parameters}
-    reply = api.post("/clone/create", **body)
-    assert reply.status == 200, reply.body
-    assert reply.body["message"] == f"Cloned VM {vm_id} to new VM {new_id} (test_clone)"
-    conf, runs, data = api.host.conf(new_id), api.host.running(new_id), reply.body["data"]
-    assert (data["vm_id"], data["started"], conf["hostname"]) == (new_id, runs, "test-clone")
-    assert conf["rootfs"].startswith(parameters.get("storage", "local-lvm") + ":")
-    assert list(api.host.sections(vm_id)) == [""], "the temporary snapshot is removed"
-    net = dict(each.split("=") for each in conf["net0"].split(","))
-    assert (net["bridge"], net["type"]) == ("vmbr0", "veth")
-    for each in (new_id, vm_id):
-        assert api.delete("/clone/delete", vm_id=each).body["message"] == f"Deleted VM {each}"
-        assert not api.host.path(each).exists() and not api.host.running(each)
-    return runs, net["ip"], net.get("gw"), " ".join(data.get("warnings", []))
-
-
-@beside_the_others
-def test_a_clone_is_started_unless_its_address_is_in_use(api):
-    used = {"net0": NET.format(21), "running": True}
-    full = {"full": True, "storage": "local-zfs"}
-    assert clone(api, {}) == (True, "dhcp", None, "")
-    assert clone(api, {"running": True}) == (True, "dhcp", None, "")
-    assert clone(api, {}, start=False) == (False, "dhcp", None, "")
-    assert clone(api, {"template": 1}, **full) == (True, "dhcp", None, "")
-    assert clone(api, used, ip="192.0.2.22/24") == (True, "192.0.2.22/24", "192.0.2.1", "")
-    assert clone(api, used, ip="dhcp") == (True, "dhcp", None, "")
-    assert clone(api, used, start=True)[:3] == (True, "192.0.2.21/24", "192.0.2.1")
-    six = "name=eth0,bridge=vmbr0,ip=dhcp,ip6=2001:db8::21/64,type=veth"
-    assert clone(api, {"net0": six, "running": True})[0] is False
-    *found, warning = clone(api, used)
-    assert found == [False, "192.0.2.21/24", "192.0.2.1"] and "192.0.2.21" in warning
-    *found, warning = clone(api, {}, ip="192.0.2.32/24")
-    assert found == [True, "192.0.2.32/24", None] and "gateway" in warning
-
-
-def test_clones_get_free_ids_of_their_own(start):
-    """Each row: settings, Proxmox's range, the ids that four clones get at the same time."""
-    for settings, options, expected in [
-        ({}, "next-id: lower=121,upper=125\n", [121, 122, 124, 409]),
-        ({"allowed": [100, 140, 141, 139], "protected": [139]}, "", [140, 141, 409, 409]),
-    ]:
-        daemon = start(containers=settings)
-        daemon.host.add(100)
-        write(f"{daemon.host.pve}/nodes/proxmox/qemu-server/123.conf", "name: a\n")
-        write(f"{daemon.host.pve}/datacenter.cfg", "keyboard: de\n" + options)
-        list_guests(daemon.host.folder)
-
-        def scale_out(_, daemon=daemon):
-            reply = daemon.post("/clone/create", vm_id=100, new_vm_name="web")
-            return reply.body["data"]["vm_id"] if reply.status == 200 else reply.status
-
-        with ThreadPoolExecutor(4) as pool:
-            assert sorted(pool.map(scale_out, range(4))) == expected
-        assert [daemon.host.running(vm_id) for vm_id in expected if vm_id != 409].count(False) == 0
-        assert change(daemon, "destroy", expected[0]).status == 200
-        assert scale_out(0) == 409, "somebody may repeat that deletion"
-
-
-def test_what_a_caller_should_know_besides(api):
-    for values, cores, expected in [
-        ({"cpulimit": "1.5"}, 1, []),
-        ({"cpulimit": "1,5"}, 2, ["1.5 cores (cpulimit)"]),
-        ({}, 128, ["its node"]),
-        ({"lxc.cgroup2.cpuset.cpus": "0"}, 1, ["lxc.cgroup2.cpuset.cpus: 0"]),
-    ]:
-        reply = api.post("/scale/cores", vm_id=api.host.add(**values), cores=cores)
-        warnings = reply.body.get("data", {}).get("warnings", [])
-        assert reply.status == 200 and len(warnings) == len(expected), (values, reply.body)
-        assert all(each in text for each, text in zip(expected, warnings)), warnings
-    vm_id = api.host.add(protection=1)
-    api.fault("clone", vm_id, stdout="WARN: old lxc.cgroup.\n" * 8)
-    reply = api.post("/clone/create", vm_id=vm_id, new_vm_id=999001, new_vm_name="web")
-    old, protected = reply.body["data"]["warnings"]
-    assert "old" in old and "protected" in protected
-
-
-def test_power(api):
-    """Each row: path, whether the container runs, whether it runs afterwards, message."""
-    for path, before, after, message in [
-        ("/power/start", False, True, "Started"),
-        ("/power/start", True, True, "Started"),
-        ("/power/stop", True, False, "Stopped"),
-        ("/power/stop", False, False, "Stopped"),
-        ("/power/shutdown", True, False, "Shut down"),
-        ("/power/shutdown", False, False, "Shut down"),
-        ("/power/reboot", True, True, "Rebooted"),
-    ]:
-        vm_id = api.host.add(running=before)
-        reply = api.post(path, vm_id=vm_id)
-        assert (reply.status, reply.body["message"]) == (200, f"{message} VM {vm_id}")
-        assert api.host.running(vm_id) == after
-        there = before == after and path != "/power/reboot"
-        assert len(reply.body.get("data", {}).get("warnings", [])) == there, (path, reply.body)
-    paused = api.post("/power/stop", vm_id=api.host.add(lock="backup"))
-    assert paused.status == 200 and "backup" in paused.body["data"]["warnings"][0]
-
-
-def facts(row, names):
-    """Return some fields of an answer, as a text."""
-    return " ".join(str(row[name]) for name in names.split())
-
-
-def test_what_is_known_of_a_container(api):
-    running = api.host.add(running=True, tags="web;prod", onboot=1, hostname="web-9")
-    bare = api.host.add(cores=None, memory=None, swap=None, lock="backup")
-    template = api.host.add(template=1, mp3="tank:v,mp=/srv/data,size=512M", mp1="/srv,mp=/srv")
-    reply = api.get("/resource/vm/list").body
-    rows = {row["vm_id"]: row for row in reply["data"]}
-    assert reply["message"] == f"Found {len(rows)} containers"
-    names = "lxc_id node name status lock template onboot tags cores memory uptime"
-    web = f"{running} proxmox web-9 running None False True ['web', 'prod'] 2 2048 None"
-    assert facts(rows[running], names) == web
-    off = f"{template} proxmox ct{template} stopped None True False [] 2 2048 0"
-    assert facts(rows[template], names) == off
-    for off in (rows[bare], api.get(f"/resource/vm/status?vm_id={bare}").body["data"]):
-        expected = f"{bare} proxmox ct{bare} stopped backup False False [] None 512 0"
-        assert facts(off, names) == expected
-        assert facts(off, "memory_used pressure addresses") == "0 None []"
-
-    status = api.get(f"/resource/lxc/status?container_id={running}").body
-    assert status["message"] == f"Retrieved status for VM {running}"
-    assert status["data"].keys() == rows[running].keys()
-    assert facts(status["data"], "vm_id " + names) == f"{running} {web}"
-    use = "cpu memory_used memory_shared swap swap_used disk disk_read disk_write"
-    assert facts(status["data"], use) == "2 500 50 512 0 8 1048576 2097152"
-    assert status["data"]["pressure"] == {"cpu": 2.38, "memory": 0, "io": 0.63}
-    unknown = "cpu_usage disk_used network_in network_out addresses"
-    assert facts(status["data"], unknown) == "None None None None None"
-    conf = api.get(f"/resource/lxc/config?lxc_id={template}").body
-    assert conf["message"] == f"Successfully retrieved configuration for VM {template}"
-    limits, volumes = conf["data"]["limits"], conf["data"]["mountpoints"]
-    assert limits["cores"]["min"] == 1 and limits["memory_mb"]["min"] == 64
-    assert limits["disk_gb"] == {"min": 8}
-    found = [facts(row, "disk path size_gb volume") for row in volumes]
-    assert found == ["mp1 /srv None /srv", "mp3 /srv/data 0.5 tank:v"]
-    names = "vm_id lxc_id cores memory_mb swap_mb disk_gb hostname"
-    assert facts(conf["data"], names) == f"{template} {template} 2 2048 512 8 ct{template}"
-    assert api.calls(running, every=True) == [], "reading starts no process"
-
-
-def test_pending_changes_count_and_snapshots_do_not(api):
-    vm_id = api.host.add()
-    with open(api.host.path(vm_id), "a") as conf:
-        conf.write("#a description\u2028cores: 9\n")  # which is no end of a line
-        conf.write("\n[pve:pending]\ncores: 6\ndelete: swap\n\n[old]\ncores: 1\nsnaptime: 1\n")
-        conf.write("\n[half]\ncores: 1\nsnaptime: 2\nsnapstate: prepare\nparent: old\n")
-    data = api.get(f"/resource/vm/config?vm_id={vm_id}").body["data"]
-    assert (data["cores"], data["swap_mb"]) == (6, 0)
-    rows = api.get(f"/snapshot/list?vm_id={vm_id}").body["data"]
-    assert [(row["name"], row["timestamp"], row["state"]) for row in rows] == [
-        ("old", "1970-01-01T00:00:01Z", None),
-        ("half", "1970-01-01T00:00:02Z", "prepare"),
-    ]
-
-
-def test_this_node(api):
-    reply = api.get("/resource/node/status?node_name=proxmox").body
-    assert reply["message"] == "Retrieved status for node 'proxmox'"
-    node = reply["data"]
-    assert node["node"] == "proxmox" and node["cpu_count"] == os.cpu_count()
-    assert len(node["load_average"]) == 3 and 0 < node["memory_used"] < node["memory_total"]
-    assert 0 < node["disk_used"] <= node["disk_total"] and node["uptime"] > 0
-    assert api.get("/resource/node/status?node_name=none").status == 404
-    assert api.get("/resource/vm/config?vm_id=999").status == 404
-
-
-def test_a_single_host_is_no_cluster(api):
-    reply = api.get("/resource/cluster/status").body
-    assert reply["message"] == "Retrieved cluster status"
-    assert (reply["data"]["cluster"], reply["data"]["quorate"]) == (None, True)
-    (row,) = reply["data"]["nodes"]
-    assert (row["name"], row["online"], row["local"]) == ("proxmox", True, True)
-
-
-# Parameters
-
-
-def test_what_a_parameter_may_be(api):
-    """Each row: path, parameter, values that are taken, values that are refused.
-
-    Containers 999998 and 999999 do not exist, so that a valid request is answered 404.
+def launch(bytecode, tmp_path_factory):
+    """Start a daemon that the caller must close. Tests use `start` or `start_shared`."""
+
+    def launch_daemon(nodes=(), host=None, constants=None, broken=None, command=None, **options):
+        host = host or Host(tmp_path_factory.mktemp("host"), nodes)
+        constants = {
+            "MEMINFO": str(host.directory / "meminfo"),
+            "BACKUP_LOGS": str(host.directory / "vzdump"),
+            **(constants or {}),
+        }
+        return Daemon(host, command or daemon_command(bytecode, constants, broken), **options)
+
+    return launch_daemon
+
+
+@pytest.fixture
+def start(launch):
+    """Start a daemon on a new host. pytest shows its logs if the test fails.
+
+    Options: `nodes` of a cluster, `constants` of the module, an existing `host`, and sections of
+    the configuration file, such as `server={"max_connections": 3}`.
     """
-    integers = [True, None, "", " 4", "+4", "-4", "4.1", "٤", "4\n", 4.5, 1e300, [4], {}]
-    names = ["", "-a", "a b", "a/b", "a\n", "é", 5, None]
-    with_ids, wrong = {"vm_id": 999998}, []
-    scale, copy, snapshot = "/scale/cores", "/clone/create", {"snapshot_name": "a1"}
-    grow, new = "/scale/storage/increase", {"new_vm_id": 999999, "new_vm_name": "x"}
-    for path, others, name, good, bad in [
-        (scale, {"cores": 1}, "vm_id", [999999, "999999"], [99, 1000000, *integers]),
-        (scale, {}, "cores", [1, 128, "128", "007", "4.0"], [0, 129, -1, *integers]),
-        ("/scale/ram", {}, "memory", [64, 1048576], [63, 1048577, "64 MB"]),
-        (grow, {}, "disk_size", [1, 16384], [0, 16385, 1.5]),
-        (grow, {"disk_size": 1}, "disk", ["rootfs", "mp0", "mp255"], ["mp256", "mp01", "", 0]),
-        (grow, {"disk_size": 1}, "current_size", [8, 0.5, "8"], [-1, "x", True, "8G"]),
-        ("/snapshot/create", {}, "snapshot_name", ["a", "1_-", "a" * 100], ["a" * 101, *names]),
-        ("/snapshot/create", snapshot, "description", ["a\nb\r\n", "é" * 1024], ["a" * 1025, "\0"]),
-        (copy, new, "new_vm_name", ["a_b", "a.b", "a" * 63], ["a" * 64, "a..b", *names]),
-        (copy, new, "start", [True, 0, "False", "yes", None], [2, "x", []]),
-        (copy, new, "full", [False, 1, "true", "off", None], ["", 1.5]),
-        (copy, new, "ip", ["dhcp", "192.0.2.5/24"], ["192.0.2.5", "192.0.2.5/7", "a/24", 5]),
-        (copy, new, "storage", ["local-lvm"], ["-x", "a b", "", "a/b", 5]),
-        ("/power/shutdown", {}, "timeout", [1, 3600], [0, 3601, 1.5]),
-    ]:
-        for value, status in [*((each, 404) for each in good), *((each, 400) for each in bad)]:
-            reply = api.post(path, **{**with_ids, **others, name: value})
-            assert reply.body["outcome"] == "nothing_done"
-            if reply.status != status or (status == 400 and name not in reply.body["error"]):
-                wrong.append((path, name, value, status, reply.body["error"]))
-    assert wrong == []
+    daemons = []
+
+    def start_daemon(**options):
+        daemons.append(launch(**options))
+        return daemons[-1]
+
+    yield start_daemon
+    for daemon in daemons:
+        daemon.print_logs()
+        daemon.stop(signal.SIGKILL)
+    for daemon in daemons:
+        daemon.close()
 
 
-def test_a_whole_number_may_have_a_point(api):
-    vm_id = api.host.add()
-    assert api.ask("POST", "/scale/cores", b'{"vm_id": %d.0, "cores": 4.0}' % vm_id).status == 200
-    assert api.host.conf(vm_id)["cores"] == "4"
+@pytest.fixture(scope="session")
+def shared_daemons():
+    daemons = {}
+    yield daemons
+    for daemon in daemons.values():
+        daemon.close()
 
 
-def test_a_gateway_needs_a_static_address(api):
-    body = {"vm_id": 999998, "new_vm_id": 999999, "new_vm_name": "x"}
-    rows = [("192.0.2.1", None), ("192.0.2.1", "dhcp"), ("192.0.2.1/24", "192.0.2.5/24")]
-    for gateway, ip in rows:
-        reply = api.post("/clone/create", **body, gateway=gateway, ip=ip)
-        assert (reply.status, "gateway" in reply.body["error"]) == (400, True), (gateway, ip)
+@pytest.fixture
+def start_shared(request, launch, shared_daemons):
+    """Like `start`, but the rows of one parametrized test share the daemon's process.
+
+    Each row gets an empty host. Metrics, logs and /operations still show the earlier rows.
+    """
+    name = request.node.originalname
+
+    def start_daemon(**options):
+        if name in shared_daemons:
+            shared_daemons[name].host.reset()
+        else:
+            shared_daemons[name] = launch(**options)
+        return shared_daemons[name]
+
+    yield start_daemon
+    if name in shared_daemons:
+        shared_daemons[name].print_logs()
+        rows = [item for item in request.session.items if item.originalname == name]
+        if request.node is rows[-1]:
+            shared_daemons.pop(name).close()
 
 
-def test_parameters_have_several_names_that_must_agree(api):
-    vm_id = api.host.add()
-    for names, status in [
-        ({"lxc_id": vm_id}, 200),
-        ({"container_id": str(vm_id)}, 200),
-        ({"vm_id": vm_id, "lxc_id": str(vm_id), "container_id": vm_id}, 200),
-        ({"vm_id": vm_id, "lxc_id": vm_id + 1}, 400),
-        ({"vmid": vm_id}, 400),
-        ({}, 400),
-    ]:
-        assert api.post("/scale/cores", cores=3, **names).status == status, names
-        query = "&".join(f"{name}={value}" for name, value in names.items())
-        assert api.get("/resource/vm/config?" + query).status == status, query
-    for name, new_id in [("hostname", "new_lxc_id"), ("new_lxc_name", "new_vm_id")]:
-        new = {name: "a", new_id: 999998}
-        assert api.post("/clone/create", vm_id=999999, **new).status == 404
+@pytest.fixture
+def api(request, start, start_shared):
+    """A daemon with the default configuration on a single host; see `start_shared` for tables."""
+    is_parametrized = hasattr(request.node, "callspec")
+    return start_shared() if is_parametrized else start()
 
 
-def test_where_parameters_may_stand(api):
-    """Each row: method, path, body, headers, status."""
-    vm_id = api.host.add()
-    good = json.dumps({"vm_id": vm_id, "cores": 3}).encode()
-    form, text = "application/x-www-form-urlencoded", "text/plain"
-    for method, path, body, headers, status in [
-        ("POST", "/scale/cores", good, {}, 200),
-        ("POST", "/scale/cores", good, {"Content_Type": "application/json; charset=utf-8"}, 200),
-        ("POST", "/scale/cores", b"\xef\xbb\xbf" + good, {}, 200),
-        ("POST", "/scale/cores", good, {"Content_Type": form}, 415),
-        ("POST", "/scale/cores", good, {"Content_Type": text}, 415),
-        ("POST", f"/scale/cores?vm_id={vm_id}", b'{"cores": 3}', {}, 400),
-        ("POST", "//scale///cores", good, {}, 200),
-        ("DELETE", f"/snapshot/delete?vm_id={vm_id}&snapshot_name=a1", None, {}, 404),
-        ("DELETE", f"/snapshot/delete?vm_id={vm_id}", b'{"snapshot_name": "a1"}', {}, 404),
-        ("DELETE", f"/snapshot/delete?vm_id={vm_id}", b"", {}, 400),
-        ("POST", "/scale/cores", b"[1]", {}, 400),
-        ("POST", "/scale/cores", b"{", {}, 400),
-        ("POST", "/scale/cores", good[:-1] + b', "cores": 4}', {}, 400),
-        ("POST", "/scale/cores", good[:-1] + b', "x": NaN}', {}, 400),
-        ("POST", "/scale/cores", b'{"vm_id": "\xff"}', {}, 400),
-        ("POST", "/scale/cores", b"[" * 50000, {}, 400),
-        ("POST", "/scale/cores", good + b" " * 65536, {}, 413),
-        ("GET", f"/resource/vm/config?vm_id={vm_id}&x=1", None, {}, 400),
-        ("GET", f"/resource/vm/config?vm_id={vm_id}&vm_id=1{vm_id}", None, {}, 400),
-        ("GET", f"/resource/vm/config?vm_id=%3{str(vm_id)[0]}{str(vm_id)[1:]}", None, {}, 200),
-        ("GET", "/routes?x=1", None, {}, 200),
-        ("GET", f"/resource/vm/list?vm_id={vm_id}", None, {}, 400),
-        ("GET", "/resource/vm/list?_=1766&%ff", None, {}, 200),
-        ("GET", f"/metrics?x=1&vm_id={vm_id}", None, {}, 200),
-        ("GET", "/health/check?x=1&x=%ff", None, {}, 200),
-    ]:
-        reply = api.ask(method, path, body, **headers)
-        assert reply.status == status, (method, path, (body or b"")[:99], headers, reply.body)
+@pytest.fixture
+def cluster(request, start, start_shared):
+    """Like `api`, on node pve1 of a cluster of four nodes. pve3 is offline."""
+    is_parametrized = hasattr(request.node, "callspec")
+    daemon = start_shared(nodes=NODES) if is_parametrized else start(nodes=NODES)
+    daemon.host.set_members(offline=["pve3"])
+    return daemon
 
 
-# HTTP
+@pytest.fixture(scope="session")
+def cli(bytecode):
+    """Run the module with command-line options until it exits."""
+
+    def run_module(*options, constants=None, broken=None, environment=None):
+        environment = {"PATH": "/none", "CREDENTIALS_DIRECTORY": "/none", **(environment or {})}
+        return run([*daemon_command(bytecode, constants, broken), *options], env=environment)
+
+    return run_module
 
 
-def framed(line, *headers, body=b""):
-    """Return a request as bytes, with a key and a host, after which the connection ends."""
-    lines = [line, "Host: x", f"X-API-Key: {KEY}", "Connection: close", *headers]
-    return "\r\n".join([*lines, "", ""]).encode("latin-1") + body
+# Helpers
 
 
-def statuses(text):
-    return [int(status) for status in re.findall(r"^HTTP/1\.1 (\d{3}) ", text, re.MULTILINE)]
-
-
-def test_how_a_request_is_framed(api):
-    """Each row: request line, headers, body, statuses."""
-    vm_id, wrong = api.host.add(), []
-    get, post = "GET /routes HTTP/1.1", "POST /scale/cores HTTP/1.1"
-    body = json.dumps({"vm_id": vm_id, "cores": 3}).encode()
-    kind, length = "Content-Type: application/json", f"Content-Length: {len(body)}"
-    for line, headers, data, expected in [
-        (get, [], b"", [200]),
-        (get, ["Content-Length: 0"], b"", [200]),
-        (get, ["X-Long: " + "a" * 4000], b"", [200]),
-        (f"GET http://example.com/routes?api_key={KEY} HTTP/1.1", [], b"", [200]),
-        ("GET /routes HTTP/1.0", [], b"", [200]),
-        (post, [kind, length], body, [200]),
-        (post, [kind, length, "Expect: 100-continue"], body, [100, 200]),
-        (post, [kind], b"", [411]),
-        (post, [kind, "Content-Length: 65537"], b"", [413]),
-        (post, [kind, "Content-Length: 99999999999"], b"", [413]),
-        (post, [kind, length, length], body, [400]),
-        (post, [kind, length, "Content-Length: 1"], body, [400]),
-        (post, [kind, "Content-Length: +5"], body, [400]),
-        (post, [kind, "Content-Length: 5_0"], body, [400]),
-        (get, ["Host: y"], b"", [400]),
-        (get, ["Host: x"], b"", [400]),
-        (get, [f"X-API-Key: {KEY}"], b"", [200]),
-        (get, ["X-API-Key: another"], b"", [401]),
-        (post, [kind, kind, length], body, [200]),
-        (post, ["Content-Type: application/x-www-form-urlencoded", kind, length], body, [200]),
-        # A browser lets any page send this one.
-        (post, ["Content-Type: text/plain; a=b, application/json", length], body, [415]),
-        (post.replace("1.1", "1.0"), [kind, length, "Expect: 100-continue"], body, [200]),
-        (get, ["X-A : b"], b"", [400]),
-        (get, ["X-A: b", " folded"], b"", [400]),
-        (get, ["X-A: \0"], b"", [400]),
-        (get, ["no colon"], b"", [400]),
-        ("GET /routes", [], b"", [400]),
-        ("GET  /routes HTTP/1.1", [], b"", [400]),
-        ("GET /ro\tutes HTTP/1.1", [], b"", [400]),
-        (f"GET /{'a' * 70000} HTTP/1.1", [], b"", [431]),
-        (get, ["X-Long: " + "a" * 70000], b"", [431]),
-        ("BREW /routes HTTP/1.1", [], b"", [405]),
-    ]:
-        text = api.raw(framed(line, *headers, body=data))
-        if statuses(text) != expected or (expected[-1] != 200 and '"status": "error"' not in text):
-            wrong.append((line[:99], [each[:99] for each in headers], expected, text[-300:]))
-    assert wrong == []
-    lines = b"GET /routes HTTP/1.1\r\nConnection: close\r\n\r\n"
-    assert statuses(api.raw(lines)) == [400], "a request without Host"
-
-
-def test_a_chunked_body(api):
-    vm_id = api.host.add()
-    body = json.dumps({"vm_id": vm_id, "cores": 3}).encode()
-    headers = ["Content-Type: application/json", "Transfer-Encoding: chunked"]
-    whole = b"%x\r\n%s\r\n" % (len(body), body)
-    halves = b"5\r\n%s\r\n%X;name=value\r\n%s\r\n" % (body[:5], len(body) - 5, body[5:])
-    for data, expected in [
-        (whole + b"0\r\n\r\n", 200),
-        (halves + b"0\r\nTrailer: x\r\n\r\n", 200),
-        (whole.replace(b"\r\n", b"\n") + b"0\n\n", 400),
-        (b"x" + whole + b"0\r\n\r\n", 400),
-        (b"-1\r\n" + whole + b"0\r\n\r\n", 400),
-        (whole[:-2] + b"xx0\r\n\r\n", 400),
-        (b"10001\r\n" + b" " * 0x10001 + b"\r\n0\r\n\r\n", 413),
-        ((b"1\r\n \r\n" * 0x10001) + b"0\r\n\r\n", 413),
-    ]:
-        text = api.raw(framed("POST /scale/cores HTTP/1.1", *headers, body=data))
-        assert statuses(text) == [expected], (data[:99], text)
-    for header, expected in [("Content-Length: 5", 400), ("Transfer-Encoding: gzip", 400)]:
-        text = api.raw(framed("POST /scale/cores HTTP/1.1", *headers, header, body=whole))
-        assert statuses(text) == [expected], (header, text)
-
-
-def test_requests_on_one_connection_are_answered_in_order(api):
-    kept = framed("GET /none HTTP/1.1").replace(b"close", b"keep-alive")
-    text = api.raw(kept + kept, b"\r\n" + framed("GET /routes HTTP/1.1"))
-    assert statuses(text) == [404, 404, 200]
-    smuggled = framed("GET /routes HTTP/1.1")
-    first = framed("POST /none HTTP/1.1", f"Content-Length: {len(smuggled)}", body=smuggled)
-    text = api.raw(first.replace(b"close", b"keep-alive", 1) + framed("GET /none HTTP/1.1"))
-    assert 200 not in statuses(text), "a body is never the next request"
-
-
-def test_methods(api):
-    """Each row: method, path, status, Allow."""
-    for method, path, status, allow in [
-        ("HEAD", "/routes", 200, None),
-        ("HEAD", "/metrics", 200, None),
-        ("HEAD", "/scale/cores", 405, {"POST", "OPTIONS"}),
-        ("GET", "/scale/cores", 405, {"POST", "OPTIONS"}),
-        ("POST", "/routes", 405, {"GET", "HEAD", "OPTIONS"}),
-        ("PUT", "/clone/delete", 405, {"DELETE", "OPTIONS"}),
-        ("OPTIONS", "/clone/delete", 204, {"DELETE", "OPTIONS"}),
-        ("OPTIONS", "/routes", 204, {"GET", "HEAD", "OPTIONS"}),
-        ("GET", "/none", 404, None),
-        ("POST", "/none", 404, None),
-        ("DELETE", "/none", 404, None),
-        ("GET", "/routes/", 404, None),
-        ("GET", "/", 200, None),
-    ]:
-        reply = api.ask(method, path)
-        assert reply.status == status, (method, path, reply)
-        assert status != 404 or f" {path};" in reply.body["error"], "the path that arrived"
-        found = reply.headers["Allow"]
-        assert (found and set(found.split(", "))) == allow
-        assert method != "HEAD" or reply.body == "" and int(reply.headers["Content-Length"]) > 0
-        if method in ("POST", "DELETE"):
-            assert (reply.body["status"], reply.body["outcome"]) == ("error", "nothing_done")
-
-
-# Who may ask, and how often
-
-
-def test_keys(api):
-    vm_id = api.host.add()
-    wrong = (401, WRONG_KEY)
-    for path in ("/routes", "/none", f"/resource/vm/status?vm_id={vm_id}", "/routes?api_key=x"):
-        for key in (None, "x", KEY + "x", KEY[:-1], KEY.upper(), " "):
-            reply = api.get(path, key=key)
-            assert (reply.status, reply.body) == wrong and reply.headers["WWW-Authenticate"]
-    assert api.post("/scale/cores", None, vm_id=vm_id, cores=3).body == WRONG_KEY
-    assert api.get(f"/routes?api_key={KEY}", key=None).status == 200
-    assert api.get("/routes", key=None, Authorization=f"Bearer {KEY}").status == 200
-    for path in ("/", "/health/check", "/metrics"):
-        assert api.get(path, key=None).status == 200
-    assert api.get(f"/snapshot/list?vm_id={vm_id}", key=READ_KEY).status == 200
-    for method, path in [("POST", "/power/start"), ("DELETE", "/clone/delete")]:
-        reply = api.ask(method, path, {"vm_id": vm_id}, READ_KEY)
-        assert (reply.status, reply.body["outcome"]) == (403, "nothing_done")
-    assert api.calls(vm_id) == []
-
-
-def test_other_settings_of_keys_and_containers(start):
-    second, limits = "second-key-0123456789", {"max_cores": 8, "max_memory_mb": 4096}
-    daemon = start(
-        authentication={"api_keys": [second], "metrics": "key"},
-        containers={"protected": [104], "allowed": [104, 105, 106], **limits},
-    )
-    for vm_id in (104, 105, 107):
-        daemon.host.add(vm_id)
-    assert daemon.get("/metrics", key=None).body == WRONG_KEY
-    assert daemon.get("/metrics", key=second).status == 200
-    new = {"new_vm_name": "x"}
-    for path, body, status in [
-        ("/scale/cores", {"vm_id": 104, "cores": 2}, 403),
-        ("/scale/cores", {"vm_id": 107, "cores": 2}, 403),
-        ("/scale/cores", {"vm_id": 105, "cores": 9}, 400),
-        ("/scale/cores", {"vm_id": 555555, "cores": 2}, 403),
-        ("/scale/ram", {"vm_id": 105, "memory": 4097}, 400),
-        ("/scale/ram", {"vm_id": 105, "memory": 64, "swap": 4097}, 400),
-        ("/clone/create", {"vm_id": 104, "new_vm_id": 106, **new}, 403),
-        ("/clone/create", {"vm_id": 105, "new_vm_id": 108, **new}, 403),
-        ("/clone/create", {"vm_id": 105, "new_vm_id": 106, **new}, 200),
-        ("/scale/cores", {"vm_id": 105, "cores": 8}, 200),
-    ]:
-        reply = daemon.post(path, **body)
-        assert reply.status == status, (path, body, reply.body)
-        assert reply.body.get("outcome") == (None if status == 200 else "nothing_done")
-    assert daemon.calls(104) == daemon.calls(107) == []
-    limits = daemon.get("/resource/vm/config?vm_id=105").body["data"]["limits"]
-    assert limits["cores"]["max"] <= 8 and limits["memory_mb"]["max"] <= 4096
-    refused = 'failures_total{container_id="105",resource="cpu",reason="refused"} 1\n'
-    text = daemon.get("/metrics", key=second).body
-    assert refused in text and "555555" not in text, "anybody can make up ids"
-    for key in (KEY, second, second):
-        body, headers = {"vm_id": 105, "cores": 1}, {"Idempotency-Key": "a"}
-        assert daemon.ask("POST", "/scale/cores", body, key, **headers).status == 200
-    assert daemon.calls(105)[2:] == ["set 105 --cores 1"] * 2, "each client has its own"
-
-
-def test_without_authentication_nobody_needs_a_key(start):
-    daemon = start(authentication={"enabled": False})
-    vm_id = daemon.host.add()
-    assert daemon.post("/scale/cores", None, vm_id=vm_id, cores=3).status == 200
-    wait_until(lambda: "authentication is off" in daemon.log("error_log"))
-
-
-def test_rate_limits_count_clients_behind_a_trusted_proxy(start):
-    daemon = start(
-        rate_limiting={"max_requests_per_minute": 3, "time_window_seconds": 3600},
-        server={"trusted_proxies": ["127.0.0.1", "198.51.100.0/24"]},
+def run(command, **options):
+    return subprocess.run(
+        command, check=False, capture_output=True, text=True, timeout=100, **options
     )
 
-    def ask(client, key=KEY, path="/routes", header="X_Forwarded_For"):
-        return daemon.get(path, key=key, **{header: client})
 
-    for spelling in ("192.0.2.7", "203.0.113.9, 192.0.2.7", "192.0.2.7:4711, 198.51.100.3"):
-        reply = ask(spelling, key="wrong")
-        assert reply.status == 401 and reply.headers["X-RateLimit-Limit"] == "3"
-    assert reply.headers["X-RateLimit-Remaining"] == "0"
-    assert abs(int(reply.headers["X-RateLimit-Reset"]) - time.time() - 3600) < 300
-    late = ask("192.0.2.7")
-    assert (late.status, late.headers["X-RateLimit-Remaining"]) == (429, "0")
-    assert (late.body["limit"], late.body["window_seconds"]) == (3, 3600)
-    assert late.body["retry_after_seconds"] == int(late.headers["Retry-After"]) > 3000
-    assert ask("192.0.2.7", header="X_Real_IP").status == 429
-    assert ask("192.0.2.7", path="/none").status == 429
-    assert ask("192.0.2.7", path="/metrics").status == 200
-    assert ask("192.0.2.8").status == 200
-    found = [ask(f"2001:db8:0:1::{i}").status for i in range(4)]
-    assert found == [200, 200, 200, 429], "an IPv6 /64 is one client"
-    assert ask("2001:db8:0:2::1").status == 200
-    wait_until(lambda: "2001:db8:0:2::1" in daemon.log("access_log"))
-    own = [daemon.get("/routes") for _ in range(5)]
-    assert {reply.status for reply in own} == {200}, "loopback clients are not limited"
-    assert "X-RateLimit-Limit" not in own[0].headers
+def needs(*commands):
+    missing = [command for command in commands if not shutil.which(command)]
+    return pytest.mark.skipif(bool(missing), reason=f"needs {', '.join(missing)}")
 
 
-def test_more_clients_than_are_counted_one_by_one_share_a_limit(start):
-    daemon = start(limits={"MAX_CLIENTS": 2}, rate_limiting={"max_requests_per_minute": 2})
-    clients = [1, 2, 3, 4, 3, 1]
-    replies = [daemon.get("/routes", X_Forwarded_For=f"192.0.2.{each}") for each in clients]
-    assert [reply.status for reply in replies] == [200, 200, 200, 200, 429, 200]
+def table(names, rows):
+    """Parametrize a test from a dict that maps the id of each row to its values."""
+    return pytest.mark.parametrize(names, list(rows.values()), ids=list(rows))
 
 
-def test_a_proxy_that_is_not_trusted_speaks_for_nobody(start):
-    untrusted, limit = {"trusted_proxies": ["192.0.2.1"]}, {"max_requests_per_minute": 1}
-    daemon = start(rate_limiting=limit, server=untrusted)
-    found = [daemon.get("/routes", X_Forwarded_For="192.0.2.7").status for _ in range(3)]
-    assert found == [200] * 3
-    wait_until(lambda: daemon.log("access_log").count("GET /routes") == 3)
-    assert "192.0.2.7" not in daemon.log("access_log")
+class Mentions:
+    """Equal to any non-empty string that contains all of these facts, ignoring case."""
+
+    def __init__(self, *facts):
+        self.facts = [str(fact) for fact in facts]
+
+    def __eq__(self, other):
+        if not isinstance(other, str) or not other:
+            return False
+        return all(fact.lower() in other.lower() for fact in self.facts)
+
+    def __repr__(self):
+        return f"Mentions({', '.join(map(repr, self.facts))})"
 
 
-# What pct says, and what became of a change
+class Matches:
+    """Equal to any string that matches a regular expression as a whole."""
 
+    def __init__(self, pattern):
+        self.pattern = pattern
+
+    def __eq__(self, other):
+        return isinstance(other, str) and bool(re.fullmatch(self.pattern, other))
+
+    def __repr__(self):
+        return f"Matches({self.pattern!r})"
+
+
+TEXT = Mentions()
+TIMESTAMP = Matches(r"\d{4}-\d\d-\d\dT\d\d:\d\d:\d\dZ")
+OPERATION_ID = Matches("[0-9a-f]{16}")
+
+
+def assert_success(response, message, data=None):
+    """Check the whole body of a successful response."""
+    expected = {"status": "success", "message": message}
+    if data is not None:
+        expected["data"] = data
+    assert (response.status, response.body) == (200, expected)
+
+
+def assert_error(response, status, outcome=None, *, error=TEXT, **fields):
+    """Check the whole body of an error response, and that only a 503 has Retry-After."""
+    expected = {"status": "error", "error": error, **fields}
+    if outcome:
+        expected["outcome"] = outcome
+    assert (response.status, response.body) == (status, expected)
+    assert response.headers["Retry-After"] == (Matches(r"[1-9]\d*") if status == 503 else None)
+
+
+# A valid request for each kind of change, named after the pct command that it runs.
 CHANGES = {
     "set": ("POST", "/scale/cores", {"cores": 1}),
+    "memory": ("POST", "/scale/ram", {"memory": 1024}),  # also runs pct set
     "resize": ("POST", "/scale/storage/increase", {"disk_size": 5}),
     "snapshot": ("POST", "/snapshot/create", {"snapshot_name": "new"}),
     "delsnapshot": ("DELETE", "/snapshot/delete", {"snapshot_name": "old"}),
     "rollback": ("POST", "/snapshot/rollback", {"snapshot_name": "old"}),
-    "clone": ("POST", "/clone/create", {"new_vm_name": "x"}),
+    "clone": ("POST", "/clone/create", {"new_vm_id": 105, "new_vm_name": "web"}),
     "destroy": ("DELETE", "/clone/delete", {}),
     "start": ("POST", "/power/start", {}),
     "stop": ("POST", "/power/stop", {}),
     "shutdown": ("POST", "/power/shutdown", {}),
     "reboot": ("POST", "/power/reboot", {}),
-    "memory": ("POST", "/scale/ram", {"memory": 1024}),
 }
 
 
-def add_with_snapshot(api, node=None, **values):
-    vm_id = api.host.add(node=node, **values)
-    with open(api.host.path(vm_id, node), "a") as conf:
-        conf.write(f"\n[old]\nhostname: ct{vm_id}\nrootfs: a:b,size=8G\nsnaptime: 1795461031\n")
-    return vm_id
+def change(client, kind, vm_id=104, *, key=KEY, headers=None, **parameters):
+    """Request one of the CHANGES; `parameters` are merged into its body."""
+    method, path, body = CHANGES[kind]
+    body = {"vm_id": vm_id, **body, **parameters}
+    return client.request(method, path, body, key=key, headers=headers)
 
 
-def change(api, command, vm_id, **more):
-    """Ask for what this pct command does; a clone's id is 1000 higher than its source's."""
-    method, path, body = CHANGES[command]
-    more = {**more, "new_vm_id": vm_id + 1000} if command == "clone" else more
-    return api.ask(method, path, {"vm_id": vm_id, **body, **more})
+def get_data(client, path):
+    response = client.get(path)
+    assert response.status == 200, response.body
+    return response.body["data"]
 
 
-def test_what_pct_says_has_a_status(api):
-    """Each row: command, status, what pct prints on stderr; a 0 before it is its exit status."""
-    wrong = []
-    for command, status, text in [
-        ("set", 409, "CT is locked (fstrim)"),
-        ("set", 409, "can't lock file '/run/lock/lxc/pve-config-1.lock' - got timeout"),
-        ("set", 409, "unable to get PID for CT 104 (not running?)"),
-        ("set", 404, "Configuration file 'nodes/pve/lxc/104.conf' does not exist"),
-        ("set", 503, "ipcc_send_rec[4] failed: Connection reset by peer"),
-        ("set", 503, "pve cluster filesystem not online."),
-        ("set", 500, "please run as root"),
-        ("resize", 409, "Insufficient free space: 1280 extents needed, but only 12 available"),
-        ("resize", 409, "storage 'nas' does not exist"),
-        ("resize", 409, "0 can't resize this image format"),
-        ("resize", 503, "storage 'nas' is not online"),
-        ("resize", 503, "0 cfs-lock 'storage-ceph' error: got lock request timeout"),
-        ("snapshot", 409, "snapshot name 'new' already used"),
-        ("snapshot", 409, "snapshot feature is not available"),
-        ("snapshot", 409, "zfs error: cannot create snapshot 'rpool/x@a1': out of space"),
-        ("snapshot", 409, "you can't take a snapshot if it's a template"),
-        ("snapshot", 400, "unable to use snapshot name 'current' (reserved name)"),
-        ("delsnapshot", 404, "snapshot 'old' does not exist"),
-        ("delsnapshot", 409, "snapshot 'a1' needed by replication job '104-0' - run it first"),
-        ("rollback", 409, "can't rollback, 'a1' is not most recent snapshot on 'tank:x'"),
-        ("rollback", 409, "unable to rollback to incomplete snapshot (snapstate = delete)"),
-        ("clone", 409, "CT 105 already exists on node 'pve'"),
-        ("clone", 409, "VM 105 already exists on node 'pve'"),
-        ("clone", 409, "unable to clone mountpoint 'mp0' (type bind)"),
-        ("clone", 409, "clone failed: not enough free space (1073741824 < 8589934592)"),
-        ("clone", 503, "cluster not ready - no quorum?"),
-        ("clone", 500, "clone failed: unsupported Ubuntu version '26.04'"),
-        ("destroy", 409, "can't remove CT 104 - protection mode enabled"),
-        ("destroy", 409, "base volume 'base-104-disk-0' is still in use by linked clones"),
-        ("start", 409, "you can't start a CT if it's a template"),
-        ("start", 500, "startup for container '105' failed"),
-    ]:
-        vm_id, exit_status = add_with_snapshot(api), 0 if text.startswith("0 ") else 255
-        api.fault(command, vm_id, exit=exit_status, stderr=text.removeprefix("0 ") + "\n")
-        reply = change(api, command, vm_id)
-        if reply.status != status:
-            wrong.append((command, text, status, reply.status, reply.body))
-        if reply.status == 503:
-            assert reply.body["outcome"] == "nothing_done" and reply.headers["Retry-After"]
-    assert wrong == []
+def operations(client, vm_id=104):
+    return get_data(client, f"/operations?vm_id={vm_id}")
 
 
-@beside_the_others
-def test_what_became_of_a_change(api):
-    """Each row: command, whether the container runs, what pct prints and does, status, outcome.
+def wait_for_states(client, states, vm_id=104):
+    """Wait until a container's operations, newest first, are in these states; return them."""
+    wait_until(lambda: [row["state"] for row in operations(client, vm_id)] == states)
+    return operations(client, vm_id)
 
-    pct ends with 255, unless the row says otherwise.
-    """
-    denied = "unable to open file '/etc/pve/nodes/pve/lxc/1.conf.tmp.9' - Permission denied"
-    locked, in_use = "can't lock file '/run/lock/lxc/pve-config-1.lock' - got timeout", "x in use."
-    storage_locked = "can't lock file '/var/lock/pve-manager/pve-storage-zfs' - got timeout"
-    no_process = "unable to get PID for CT 1 (not running?)"
-    cleanup = "snapshot create failed: starting cleanup\n"
-    odd, full = "vm 1 - unable to parse config: Cores: 7\n", "No space left on device"
-    nothing, incomplete, unknown = "nothing_done", "incomplete", "unknown"
-    rows = [
-        # pct refuses, while somebody else changes the container
-        ("set", True, "CT is locked (backup)", {"lock": "backup"}, 409, nothing),
-        ("set", True, locked, {"runs": False}, 409, nothing),
-        ("memory", True, "CT is locked (backup)", {"lock": "backup"}, 409, nothing),
-        ("resize", True, "CT is locked (backup)", {"lock": "backup"}, 409, nothing),
-        ("stop", True, "CT is locked (backup)", {"stdout": odd, "lock": "backup"}, 409, nothing),
-        ("stop", True, locked.replace("run", "var", 1), {"lock": "backup"}, 409, nothing),
-        # these take the lock more than once
-        ("snapshot", True, locked, {}, 409, nothing),
-        ("snapshot", True, locked, {"runs": False}, 409, incomplete),
-        ("rollback", True, locked, {}, 409, nothing),
-        ("rollback", True, locked, {"runs": False}, 409, incomplete),
-        ("set", True, no_process, {"runs": False}, 409, nothing),
-        ("rollback", True, "can't rollback, 'a' is not most recent snapshot", {}, 409, nothing),
-        # a rollback with --start checks once more when all is done
-        ("rollback", True, "cluster not ready - no quorum?", {"runs": False}, 500, incomplete),
-        ("rollback", True, "CT 1 already running", {}, 409, incomplete),
-        ("clone", False, "cluster not ready - no quorum?", {"runs": True}, 503, nothing),
-        ("clone", True, "cluster not ready - no quorum?", {}, 503, nothing),
-        ("destroy", True, "can't remove CT 1 - protection mode enabled", {}, 409, nothing),
-        ("destroy", True, "unable to remove CT 1 - used in HA resources and", {}, 409, nothing),
-        ("reboot", True, "VM 1 not running", {"runs": False}, 409, nothing),
-        # it fails on the way: what it left decides, if that shows in the configuration
-        ("set", True, denied, {}, 503, nothing),
-        ("set", True, "Device /dev/ttyUSB0 does not exist", {"works": True}, 500, incomplete),
-        ("memory", True, denied, {}, 500, incomplete),
-        ("memory", False, denied, {}, 503, nothing),
-        ("destroy", False, denied, {}, 500, incomplete),
-        ("destroy", False, in_use, {}, 409, incomplete),
-        ("shutdown", True, "container did not stop", {}, 409, incomplete),
-        ("rollback", True, "container did not stop", {}, 409, incomplete),
-        ("rollback", True, denied, {"runs": False}, 500, incomplete),
-        ("snapshot", True, in_use, {"lock": "snapshot"}, 409, incomplete),
-        ("snapshot", True, locked, {"lock": "snapshot", "stdout": "made\n"}, 409, incomplete),
-        ("snapshot", False, storage_locked, {}, 409, nothing),
-        ("destroy", False, storage_locked, {}, 409, incomplete),
-        ("reboot", True, no_process, {"runs": False}, 409, incomplete),
-        ("start", False, no_process, {}, 500, incomplete),
-        ("start", False, "failed to open /proc/7 pid fd", {}, 500, incomplete),
-        ("snapshot", True, "no space left", {"stdout": cleanup}, 409, incomplete),
-        ("snapshot", True, "no space left", {"stdout": f"{cleanup}lvremove x\n"}, 409, incomplete),
-        ("clone", False, "clone failed: storage 'nas' is not online", {}, 503, nothing),
-        ("clone", False, "clone failed: lvremove 'pve/x' error: x", {}, 500, incomplete),
-        ("clone", False, "'nas' is not online", {"stdout": "UUID: 1\n"}, 500, incomplete),
-        ("resize", False, "'storage-nas'-locked command timed out - aborting", {}, 500, unknown),
-        ("resize", False, "disk is already at specified size", {}, 409, incomplete),
-        ("resize", False, "storage 'nas' is not online", {"exit": 0}, 503, nothing),
-        ("resize", False, denied, {"exit": 0}, 500, incomplete),
-        ("resize", False, "", {"exit": 0, "stdout": "successfully resized.\n"}, 500, incomplete),
-        # pct itself ends, and its task may go on
-        ("set", True, "", {"exit": -9}, 500, unknown),
-        ("snapshot", True, "closing file '/var/log/pve/tasks/active' failed", {}, 500, unknown),
-        ("resize", True, f"closing file '/var/log/pve/tasks/x' failed - {full}", {}, 409, unknown),
-        ("start", False, "command 'systemctl start x' failed: got timeout", {}, 500, unknown),
-        ("start", False, "problem with monitor socket, but continuing anyway", {}, 500, unknown),
-        # it ends with 0, and the container does not run
-        ("start", False, "", {"exit": 0}, 500, incomplete),
-        ("reboot", True, "", {"exit": 0, "runs": False}, 500, incomplete),
-        ("rollback", True, "", {"exit": 0, "works": True, "runs": False}, 500, incomplete),
-        # somebody else has done it, or it came about all the same
-        ("start", False, "CT 1 already running", {"runs": True}, 200, None),
-        ("stop", True, "CT 1 not running", {"runs": False}, 200, None),
-        ("shutdown", True, "container did not stop", {"runs": False}, 200, None),
+
+def metrics(client):
+    """Return the samples of /metrics as {name with labels: value}, without the common prefix."""
+    response = client.get("/metrics")
+    assert response.status == 200, response.body
+    lines = [line for line in response.body.splitlines() if not line.startswith("#")]
+    samples = dict(line.removeprefix("lxc_autoscale_").rsplit(" ", 1) for line in lines)
+    assert len(samples) == len(lines), "a series appears twice"
+    assert all(line.startswith(("lxc_autoscale_", "process_")) for line in lines)
+    return {series: float(value) for series, value in samples.items()}
+
+
+def samples_of(client, prefix):
+    return {series: value for series, value in metrics(client).items() if series.startswith(prefix)}
+
+
+def raw_request(line, *headers, body=b"", connection="close"):
+    """Return a request as bytes, with a host and a valid key."""
+    lines = [line, "Host: x", f"X-API-Key: {KEY}", f"Connection: {connection}", *headers]
+    return "\r\n".join([*lines, "", ""]).encode("latin-1") + body
+
+
+def statuses(text):
+    """Return the status of each response in what `Client.exchange` has received."""
+    return [int(status) for status in re.findall(r"(?m)^HTTP/1\.1 (\d{3}) ", text)]
+
+
+def open_keep_alive(client):
+    """Return a connection on which one request has been completed."""
+    sock = client.connect()
+    client.send(sock, "GET", "/none")
+    assert read_response(sock).status == 404
+    return sock
+
+
+def static_net(address):
+    return f"name=eth0,bridge=vmbr0,gw=192.0.2.1,hwaddr=02:00:00:00:00:01,ip={address}/24,type=veth"
+
+
+def fingerprint(key):
+    return hashlib.sha256(key.encode()).hexdigest()[:8]
+
+
+@table(
+    "patches",
+    {
+        "unknown constant": {"constants": {"NO_SUCH_NAME": 1}},
+        "unknown function": {"broken": {"NO_SUCH_NAME": "raise"}},
+    },
+)
+def test_patching_an_unknown_name_is_an_error(cli, patches):
+    result = cli("--version", **patches)
+    assert (result.returncode, result.stdout, result.stderr) == (1, "", Mentions("NO_SUCH_NAME"))
+
+
+# The commands and the response of each change
+
+RUNNING = {"running": True}
+RUNNING_UNDER_HA = {"running": True, "ha": "started"}
+SHELL_TEXT = '$HOME; `id` "x"\n\'\\'
+CLONED = "Cloned VM 104 to new VM 105 (web)"
+ROLLED_BACK = "Rolled back VM 104 to snapshot 'old'"
+GROWN = "Storage increased by 5 GB for VM 104"
+STARTED_CLONE = {"vm_id": 105, "started": True}
+STOPPED_CLONE = {"vm_id": 105, "started": False}
+
+# `container` has the options of `Host.add`. In `commands`, {mac} stands for the clone's MAC
+# address and {snapshot} for the name of the temporary snapshot. `running` is the state of
+# container 104 afterwards.
+Case = namedtuple(
+    "Case", "kind parameters container commands message running data", defaults=[None]
+)
+CASES = {
+    "cores": Case(
+        "set", {"cores": 1}, {},
+        ["pct set 104 --cores 1"],
+        "CPU cores set to 1 for VM 104", False,
+    ),
+    "cores under HA": Case(
+        "set", {"cores": 1}, RUNNING_UNDER_HA,
+        ["pct set 104 --cores 1"],
+        "CPU cores set to 1 for VM 104", True,
+    ),
+    "memory": Case(
+        "memory", {"memory": 900}, {},
+        ["pct set 104 --memory 900"],
+        "Memory set to 900 MB for VM 104", False,
+    ),
+    "memory and swap": Case(
+        "memory", {"memory": 900, "swap": 0}, RUNNING,
+        ["pct set 104 --memory 900 --swap 0"],
+        "Memory set to 900 MB for VM 104", True,
+    ),
+    "root disk": Case("resize", {}, RUNNING, ["pct resize 104 rootfs +5G"], GROWN, True),
+    "mount point": Case(
+        "resize", {"disk": "mp0"}, {"mp0": "tank:data,mp=/srv,size=4G"},
+        ["pct resize 104 mp0 +5G"],
+        GROWN, False,
+    ),
+    "current size": Case(
+        "resize", {"current_size": 8}, {},
+        ["pct resize 104 rootfs 13G"],
+        GROWN, False,
+    ),
+    "fractional current size": Case(
+        "resize", {"current_size": "8.5"}, {"rootfs": "tank:root,size=8704M"},
+        ["pct resize 104 rootfs 14155776K"],
+        GROWN, False,
+    ),
+    "snapshot": Case(
+        "snapshot", {}, {},
+        ["pct snapshot 104 new"],
+        "Snapshot 'new' created for VM 104", False,
+    ),
+    "snapshot with shell characters": Case(
+        "snapshot", {"description": SHELL_TEXT}, RUNNING,
+        [f"pct snapshot 104 new --description {shlex.quote(SHELL_TEXT)}"],
+        "Snapshot 'new' created for VM 104", True,
+    ),
+    "rollback": Case("rollback", {}, {}, ["pct rollback 104 old"], ROLLED_BACK, False),
+    "rollback while running": Case(
+        "rollback", {}, RUNNING,
+        ["pct rollback 104 old --start 1"],
+        ROLLED_BACK, True,
+    ),
+    "rollback under HA": Case(
+        "rollback", {}, RUNNING_UNDER_HA,
+        ["ha-manager crm-command stop ct:104 0", "pct rollback 104 old --start 1"],
+        ROLLED_BACK, True,
+    ),
+    "delete snapshot": Case(
+        "delsnapshot", {}, {},
+        ["pct delsnapshot 104 old"],
+        "Snapshot 'old' of VM 104 deleted", False,
+    ),
+    "clone": Case(
+        "clone", {"new_vm_name": "my_web"}, {},
+        ["pct clone 104 105 --hostname my-web", "pct start 105"],
+        "Cloned VM 104 to new VM 105 (my_web)", False, STARTED_CLONE,
+    ),
+    "clone while running": Case(
+        "clone", {"start": "no"}, RUNNING,
+        [
+            "pct snapshot 104 {snapshot}",
+            "pct clone 104 105 --hostname web --snapname {snapshot}",
+            "pct delsnapshot 104 {snapshot}",
+        ],
+        CLONED, True, STOPPED_CLONE,
+    ),
+    "full clone of a template": Case(
+        "clone", {"start": "no", "storage": "second", "full": "yes"}, {"template": 1},
+        ["pct clone 104 105 --hostname web --storage second --full 1"],
+        CLONED, False, STOPPED_CLONE,
+    ),
+    "clone with DHCP": Case(
+        "clone", {"ip": "dhcp"}, {"net0": static_net("192.0.2.4")},
+        [
+            "pct clone 104 105 --hostname web",
+            "pct set 105 --net0 name=eth0,bridge=vmbr0,hwaddr={mac},ip=dhcp,type=veth",
+            "pct start 105",
+        ],
+        CLONED, False, STARTED_CLONE,
+    ),
+    "clone with IPv4": Case(
+        "clone", {"ip": "192.0.2.4/24", "gateway": "192.0.2.1", "start": "yes"},
+        {"net0": "name=eth0,hwaddr=02:00:00:00:00:01,ip=dhcp"},
+        [
+            "pct clone 104 105 --hostname web",
+            "pct set 105 --net0 name=eth0,hwaddr={mac},ip=192.0.2.4/24,gw=192.0.2.1",
+            "pct start 105",
+        ],
+        CLONED, False, STARTED_CLONE,
+    ),
+    "clone with IPv6": Case(
+        "clone", {"ip": "fd00::4/64", "gateway": "fd00::1", "start": "yes"},
+        {"net0": "name=eth0,hwaddr=02:00:00:00:00:01,ip=dhcp"},
+        [
+            "pct clone 104 105 --hostname web",
+            "pct set 105 --net0 name=eth0,hwaddr={mac},ip=dhcp,ip6=fd00::4/64,gw6=fd00::1",
+            "pct start 105",
+        ],
+        CLONED, False, STARTED_CLONE,
+    ),
+    "clone with IPv6 drops the static IPv4 address": Case(
+        "clone", {"ip": "fd00::5/64", "start": "no"}, {"net0": static_net("192.0.2.4")},
+        [
+            "pct clone 104 105 --hostname web",
+            "pct set 105 --net0 name=eth0,bridge=vmbr0,hwaddr={mac},type=veth,ip6=fd00::5/64",
+        ],
+        CLONED, False, {**STOPPED_CLONE, "warnings": [Mentions(105, "gateway")]},
+    ),
+    "delete": Case("destroy", {}, {}, ["pct destroy 104 --force 1"], "Deleted VM 104", False),
+    "delete while running": Case(
+        "destroy", {}, RUNNING,
+        ["pct destroy 104 --force 1"],
+        "Deleted VM 104", False,
+    ),
+    "start": Case("start", {}, {}, ["pct start 104"], "Started VM 104", True),
+    "start while running": Case(
+        "start", {}, RUNNING, [], "Started VM 104", True, {"warnings": [Mentions(104)]}
+    ),
+    "start under HA": Case(
+        "start", {}, {"ha": "stopped"},
+        ["ha-manager set ct:104 --state started"],
+        "Started VM 104", True,
+    ),
+    "stop": Case("stop", {}, RUNNING, ["pct stop 104"], "Stopped VM 104", False),
+    "stop while stopped": Case(
+        "stop", {}, {}, [], "Stopped VM 104", False, {"warnings": [Mentions(104)]}
+    ),
+    "stop under HA": Case(
+        "stop", {}, RUNNING_UNDER_HA,
+        ["ha-manager crm-command stop ct:104 0"],
+        "Stopped VM 104", False,
+    ),
+    "shutdown": Case(
+        "shutdown", {}, RUNNING,
+        ["pct shutdown 104 --timeout 60 --forceStop 0"],
+        "Shut down VM 104", False,
+    ),
+    "shutdown while stopped": Case(
+        "shutdown", {}, {}, [], "Shut down VM 104", False, {"warnings": [Mentions(104)]}
+    ),
+    "shutdown with a timeout": Case(
+        "shutdown", {"timeout": 7}, RUNNING,
+        ["pct shutdown 104 --timeout 7 --forceStop 0"],
+        "Shut down VM 104", False,
+    ),
+    "shutdown under HA": Case(
+        "shutdown", {}, RUNNING_UNDER_HA,
+        ["ha-manager crm-command stop ct:104 60"],
+        "Shut down VM 104", False,
+    ),
+    "shutdown under HA with a timeout": Case(
+        "shutdown", {"timeout": 7}, RUNNING_UNDER_HA,
+        ["ha-manager crm-command stop ct:104 7"],
+        "Shut down VM 104", False,
+    ),
+    "reboot": Case("reboot", {}, RUNNING, ["pct reboot 104 --timeout 60"], "Rebooted VM 104", True),
+    "reboot under HA with a timeout": Case(
+        "reboot", {"timeout": 7}, RUNNING_UNDER_HA,
+        ["pct reboot 104 --timeout 7"],
+        "Rebooted VM 104", True,
+    ),
+}  # fmt: skip
+on_both_nodes = table("node", {"local": "pve1", "remote": "pve2"})
+
+
+@on_both_nodes
+@table("case", CASES)
+def test_a_change_runs_its_commands_on_the_containers_node(cluster, node, case):
+    host = cluster.host
+    host.add(104, node=node, snapshots=["old"], **case.container)
+
+    response = change(cluster, case.kind, **case.parameters)
+
+    assert_success(response, case.message, case.data)
+    temporary = re.search("autoscale_clone_[0-9a-f]{8}", " ".join(host.changes()))
+    mac = host.mac(105) if case.kind == "clone" else None
+    expected = [line.format(snapshot=temporary and temporary[0], mac=mac) for line in case.commands]
+    assert host.changes(node) == host.changes() == expected
+    assert host.is_running(104) == case.running
+    assert host.exists(104) == (case.kind != "destroy")
+    for call in host.calls():
+        settings = call.environment["LC_ALL"], call.environment["PATH"], call.umask
+        assert settings == ("C.UTF-8", f"{host.directory}/bin", 0o022)
+    assert os.listdir(host.directory / "tmp") == [], "no files remain on the other node"
+
+
+@on_both_nodes
+@table(
+    "kind, container, commands, fact",
+    {
+        "stop while locked": ("stop", {**RUNNING, "lock": "backup"}, ["pct stop 104"], "backup"),
+        "reboot while locked": ("reboot", {**RUNNING, "lock": "backup"}, [], "backup"),
+        "reboot while stopped": ("reboot", {}, ["pct reboot 104 --timeout 60"], "not running"),
+    },
+)
+def test_the_containers_state_can_forbid_a_change(cluster, node, kind, container, commands, fact):
+    cluster.host.add(104, node=node, **container)
+    details = {"details": Mentions(fact)} if commands else {}
+    assert_error(change(cluster, kind), 409, "nothing_done", error=Mentions(fact), **details)
+    assert cluster.host.changes(node) == commands
+    assert cluster.host.is_running(104) == ("running" in container)
+
+
+def test_a_command_inherits_only_the_path(start):
+    api = start(environment={"SECRET": "for the daemon only"})
+    api.host.add(104)
+    assert change(api, "set").status == 200
+    (call,) = api.host.calls()
+    assert call.environment == {
+        "PATH": f"{api.host.directory}/bin",
+        "LC_ALL": "C.UTF-8",
+        "HOME": "/root",
+        "USER": "root",
+    }
+
+
+def test_stopping_a_container_that_a_backup_has_stopped_names_the_backup(api):
+    api.host.add(104, lock="backup")
+    assert json.dumps(change(api, "stop").body) == Mentions("backup")
+    assert api.host.changes() == []
+
+
+# Scaling
+
+
+@table(
+    "container, cores, warnings",
+    {
+        "within cpulimit": ({"cpulimit": "1.5"}, 1, []),
+        "at cpulimit": ({"cpulimit": "2"}, 2, []),
+        "above cpulimit": ({"cpulimit": "1,5"}, 2, [Mentions("1.5", "cpulimit")]),
+        "all cores of the node": ({}, 4, []),
+        "more cores than the node": ({}, 5, [Mentions(" 4", "node")]),
+        "raw cpuset line": (
+            {"lines": ["lxc.cgroup2.cpuset.cpus: 0"]},
+            1,
+            [Mentions("lxc.cgroup2.cpuset.cpus")],
+        ),
+    },
+)
+def test_setting_cores_warns_if_another_limit_is_lower(cluster, container, cores, warnings):
+    cluster.host.report_node("pve2", cpus=4)
+    cluster.host.add(104, node="pve2", **container)
+    response = change(cluster, "set", cores=cores)
+    data = {"warnings": warnings} if warnings else None
+    assert_success(response, f"CPU cores set to {cores} for VM 104", data)
+
+
+@pytest.mark.skipif(os.cpu_count() >= 128, reason="needs a machine with fewer than 128 CPUs")
+def test_setting_more_cores_than_this_machine_has_warns(api):
+    api.host.add(104)
+    data = {"warnings": [Mentions(os.cpu_count(), "node")]}
+    assert_success(change(api, "set", cores=128), "CPU cores set to 128 for VM 104", data)
+
+
+def test_setting_memory_warns_of_a_raw_line_that_overrides_it(api):
+    api.host.add(104, lines=["lxc.cgroup2.memory.max: 4G"])
+    data = {"warnings": [Mentions("lxc.cgroup2.memory.max", "4G")]}
+    assert_success(change(api, "memory"), "Memory set to 1024 MB for VM 104", data)
+
+
+# The container uses 550 MB, including a tmpfs of 50 MB and `slab` MB that the kernel can reclaim.
+# The host has 100 MB of free swap. `allowed` is the lowest accepted value of `parameter`.
+@table(
+    "slab, swapped, limits, parameters, parameter, allowed",
+    {
+        "no swap": (0, 0, {"swap": 0}, {}, "memory", 550),
+        "free swap of the host": (0, 0, {"swap": 512}, {}, "memory", 450),
+        "small swap limit": (0, 0, {"swap": 50}, {}, "memory", 500),
+        "swap removed": (0, 0, {"swap": 1024}, {"swap": 0}, "memory", 550),
+        "reclaimable slab": (300, 0, {"swap": 0}, {}, "memory", 250),
+        "less swap than is in use": (0, 400, {"memory": 600}, {"memory": 600}, "swap", 350),
+        "swap in use and free swap": (0, 400, {"swap": 512}, {}, "memory", 450),
+    },
+)
+def test_memory_is_not_set_below_what_is_in_use(
+    api, slab, swapped, limits, parameters, parameter, allowed
+):
+    api.host.add(104, running=True, **limits)
+    stat = CGROUP_FILES["memory.stat"] + f"slab_reclaimable {slab * MIB}\n"
+    write_file(api.host.cgroup(104) / "memory.stat", stat)
+    write_file(api.host.cgroup(104) / "memory.swap.current", f"{swapped * MIB}\n")
+
+    too_low = {**parameters, parameter: allowed - 1}
+    response = change(api, "memory", **too_low)
+    assert_error(response, 409, "nothing_done", error=Mentions(too_low["memory"], 550 - slab))
+    assert api.host.changes() == []
+    assert change(api, "memory", **{**parameters, parameter: allowed}).status == 200
+    assert api.host.config(104)[parameter] == str(allowed)
+
+
+def test_more_memory_is_allowed_even_if_it_is_less_than_is_in_use(api):
+    api.host.add(104, running=True, memory=500, swap=0)
+    assert_success(change(api, "memory", memory=510), "Memory set to 510 MB for VM 104")
+
+
+def test_memory_is_only_raised_if_its_usage_is_unknown(api):
+    api.host.add(104, running=True)
+    (api.host.cgroup(104) / "memory.current").unlink()
+    assert_error(change(api, "memory", memory=2047), 409, "nothing_done", error=Mentions(104))
+    assert change(api, "memory", memory=4096).status == 200
+    assert api.host.changes() == ["pct set 104 --memory 4096"]
+
+
+def test_two_increases_with_the_same_current_size_grow_the_disk_once(api):
+    api.host.add(104)
+    requests = [api.background(change, api, "resize", current_size=8) for _ in range(2)]
+    grown, refused = sorted((each.result() for each in requests), key=lambda each: each.status)
+    assert_success(grown, GROWN)
+    assert_error(refused, 409, "nothing_done", error=Mentions(13, 8))
+    assert api.host.changes() == ["pct resize 104 rootfs 13G"]
+    assert api.host.config(104)["rootfs"] == "local-lvm:vm-104-disk-0,size=13G"
+
+
+@pytest.mark.parametrize("rootfs", ["tank:subvol-1,size=0T", "tank:subvol-1"])
+def test_a_disk_without_a_size_is_not_grown(api, rootfs):
+    api.host.add(104, rootfs=rootfs)
+    assert_error(change(api, "resize"), 409, "nothing_done", error=Mentions("rootfs"))
+    assert api.host.changes() == []
+
+
+@table(
+    "stdout",
+    {
+        "failed": "Failed to update the container's filesystem: command 'resize2fs' failed",
+        "did nothing": "The filesystem is already 9 blocks long.  Nothing to do!",
+    },
+)
+def test_a_resize_is_incomplete_if_the_file_system_did_not_grow(api, stdout):
+    api.host.add(104)
+    api.host.inject("resize", 104, exit_status=0, works=True, stdout=stdout + "\n")
+    assert_error(change(api, "resize"), 500, "incomplete", details=Mentions(stdout))
+
+
+def test_a_resize_that_exits_0_without_growing_the_volume_is_an_error(api):
+    stderr = "error resizing volume 'x':   Error during parsing of command line."
+    api.host.add(104)
+    api.host.inject("resize", 104, exit_status=0, stderr=stderr + "\n")
+    outcome = Matches("nothing_done|incomplete")
+    assert_error(change(api, "resize"), 500, outcome, error=stderr, details=Mentions(stderr))
+
+
+# Snapshots
+
+
+def test_created_snapshots_are_listed(api):
+    api.host.add(104, running=True)
+    for name, description in [("backup_20241224", None), ("second", "a: b\nc")]:
+        response = change(api, "snapshot", snapshot_name=name, description=description)
+        assert_success(response, f"Snapshot '{name}' created for VM 104")
+    common = {"timestamp": TIMESTAMP, "state": None}
+    snapshots = [
+        {"name": "backup_20241224", "description": None, "parent": None, **common},
+        {"name": "second", "description": "a: b\nc", "parent": "backup_20241224", **common},
     ]
-    ids, wrong = [], []
-    for command, running, text, fault, *_ in rows:
-        ids.append(add_with_snapshot(api, running=running))
-        verb = "set" if command == "memory" else command
-        api.fault(verb, ids[-1], **{"exit": 255, "stderr": text + "\n", **fault})
-    with ThreadPoolExecutor(4) as pool:
-        replies = list(pool.map(lambda row, vm_id: change(api, row[0], vm_id), rows, ids))
-    for row, reply in zip(rows, replies):
-        status, outcome = row[4:]
-        found = reply.status, reply.body.get("outcome"), "Retry-After" in reply.headers
-        shape = "data" in reply.body, bool(reply.body.get("error"))
-        if found != (status, outcome, status == 503) or shape != (status == 200, status != 200):
-            wrong.append((row, reply))
-    assert wrong == []
+    assert_success(api.get("/snapshot/list?vm_id=104"), "Found 2 snapshots for VM 104", snapshots)
 
 
-def test_proxmox_ha_carries_out_a_request_later(api):
-    for command, path, runs in [("stop", "/power/stop", True), ("start", "/power/start", False)]:
-        vm_id = api.host.add(running=runs)
-        text = f"Requesting HA {command} for CT {vm_id}\n"
-        api.fault(command, vm_id, exit=0, stdout=text)
-        with ThreadPoolExecutor(2) as pool:
-            reply = pool.submit(api.post, path, vm_id=vm_id)
-            wait_until(lambda each=(command, vm_id): api.begun(*each))
-            again = pool.submit(api.post, path, vm_id=vm_id)
-            in_state(api, vm_id, "waiting", "running")
-            assert not reply.done()
-            api.host.power(vm_id, not runs)
-            assert reply.result().status == again.result().status == 200
-        assert len(api.calls(vm_id)) == 1, "the second request finds it done"
-
-
-@beside_the_others
-def test_a_container_that_proxmox_ha_manages(api):
-    """Each row: what HA wants and does, whether the container runs, what is asked; then the
-    answer's status, the commands that ran, and whether the container runs.
-    """
-    stop, stopped, started = "crm-command", ("stopped", "stopped"), ("started", "started")
-    rows = [
-        (started, True, "start", 200, [], True),
-        (("stopped", "request_stop"), True, "start", 200, ["set"], True),  # it still runs
-        (started, False, "stop", 200, [stop], False),  # HA would start it again
-        (started, True, "refused rollback", 409, [stop, "rollback", "set"], True),
-        (started, True, "locked rollback", 409, [stop, "rollback"], False),
-        (stopped, False, "rollback", 200, ["rollback"], False),
-        (("started", "freeze"), True, "stop", 503, [], True),
-        (("started", "error"), True, "stop", 409, [], True),
-        (("ignored", ""), True, "stop", 200, ["stop"], False),
-        (started, True, "backup stop", 409, [], True),  # HA would fail, and give it up
-        (started, True, "backup rollback", 409, [], True),
-        (stopped, False, "backup start", 409, [], False),
-        (started, True, "mounted stop", 200, [stop], False),
-        (started, True, "mounted shutdown", 409, [], True),
-        (started, True, "mounted rollback", 409, [], True),
-        (started, False, "rollback", 200, [stop, "rollback", "set"], True),  # HA is starting it
+def test_snapshots_are_listed_oldest_first_with_their_state(api):
+    api.host.add(104)
+    api.host.append_to_config(104, "", "[pve:pending]", "cores: 6")
+    api.host.append_to_config(104, "", "[half]", "snaptime: 2", "snapstate: prepare", "parent: old")
+    api.host.append_to_config(104, "", "[old]", "snaptime: 1")
+    old = {"name": "old", "timestamp": "1970-01-01T00:00:01Z", "parent": None, "state": None}
+    half = {
+        "name": "half",
+        "timestamp": "1970-01-01T00:00:02Z",
+        "parent": "old",
+        "state": "prepare",
+    }
+    assert get_data(api, "/snapshot/list?vm_id=104") == [
+        {**old, "description": None},
+        {**half, "description": None},
     ]
-    locks = [row[2].split()[0] if row[2][0] in "bm" else None for row in rows]
-    ids = [add_with_snapshot(api, running=row[1], lock=lock) for row, lock in zip(rows, locks)]
-    for vm_id, (state, *_) in zip(ids, rows):
-        put_under_ha(api.host.folder, vm_id, *state)
-    api.fault("rollback", ids[3], exit=255, stderr="unable to rollback, it is protected\n")
-    api.fault("rollback", ids[4], exit=255, stderr="x in use.\n", lock="rollback", runs=False)
-    with ThreadPoolExecutor(4) as pool:
-        replies = list(pool.map(lambda row, i: change(api, row[2].split()[-1], i), rows, ids))
-    for vm_id, row, reply in zip(ids, rows, replies):
-        commands = [call.split()[0] for call in api.calls(vm_id)]
-        assert (reply.status, commands, api.host.running(vm_id)) == row[3:], (row, reply)
-    assert change(api, "rollback", ids[0], snapshot_name="none").status == 404
-    assert api.calls(ids[0]) == [], "it is not stopped for nothing"
-    vm_id = api.host.add(running=True)
-    put_under_ha(api.host.folder, f"{vm_id}0", "started", "started")
-    assert change(api, "stop", vm_id).status == 200 and api.calls(vm_id) == [f"stop {vm_id}"]
-    put_under_ha(api.host.folder, ids[1], "started", "started")
-    text = read(f"{api.host.pve}/ha/manager_status")
-    disarmed = text.replace("{", '{"disarm": {"mode": "ignore"}, ', 1)
-    write(f"{api.host.pve}/ha/manager_status", disarmed)
-    assert change(api, "stop", ids[1]).status == 200
-    assert api.calls(ids[1])[-1] == f"stop {ids[1]}", "HA was told to ignore all containers"
-    write(f"{api.host.pve}/ha/manager_status", text)
 
 
-def test_an_error_is_what_pct_wrote_last(api):
-    """Each row: command, more parameters, stdout, stderr, error."""
-    usage = "pct snapshot <vmid> <snapname> [OPTIONS]\n"
-    bad = "400 Parameter verification failed.\n"
-    for command, more, stdout, stderr, error in [
-        ("set", {}, "", "trying to acquire lock...\nCT is locked (disk)\n", "CT is locked (disk)"),
-        ("start", {}, "lxc_setup: 1 x\n", "a\nstartup for CT failed\n", "startup for CT failed"),
-        ("set", {}, "", f"{bad}cores: too many\n{usage}", "cores: too many"),
-        ("snapshot", {}, "", f"{bad}snapname: too long\n\n{usage}", "snapshot_name: too long"),
-        ("clone", {}, "", f"{bad}hostname: invalid\n{usage}", "new_vm_name: invalid"),
-        ("rollback", {}, "", "snapshot 'x' is odd\ntrying to acquire lock...\n OK\n", "x' is odd"),
-        (
-            "clone",
+def test_a_snapshot_name_cannot_be_used_twice(api):
+    api.host.add(104, snapshots=["new"])
+    said = "snapshot name 'new' already used"
+    assert_error(change(api, "snapshot"), 409, "nothing_done", error=said, details=said)
+
+
+@pytest.mark.parametrize("name", ["a", "1a", "current", "a" * 41])
+def test_a_snapshot_name_that_pct_refuses_is_a_bad_request(api, name):
+    api.host.add(104)
+    assert_error(change(api, "snapshot", snapshot_name=name), 400, "nothing_done", details=TEXT)
+
+
+def test_a_rollback_restores_the_configuration(api):
+    api.host.add(104, running=True, snapshots=["old"], cores=2)
+    assert change(api, "set", cores=7).status == 200
+    assert_success(change(api, "rollback"), ROLLED_BACK)
+    assert (api.host.config(104)["cores"], api.host.is_running(104)) == ("2", True)
+
+
+def test_deleting_a_snapshot_keeps_the_others(api):
+    api.host.add(104, snapshots=["old", "second"])
+    assert_success(change(api, "delsnapshot"), "Snapshot 'old' of VM 104 deleted")
+    assert api.host.snapshots(104) == ["second"]
+
+
+@table(
+    "kind, fields",
+    {"delete": ("delsnapshot", {"details": TEXT}), "rollback": ("rollback", {})},
+)
+def test_a_missing_snapshot_is_not_found(api, kind, fields):
+    api.host.add(104, running=True)
+    assert_error(change(api, kind), 404, "nothing_done", error=Mentions("old"), **fields)
+    assert api.host.is_running(104)
+
+
+# Clones
+
+STATIC = {"running": True, "net0": static_net("192.0.2.21")}
+STATIC_IPV6 = {"running": True, "net0": "name=eth0,bridge=vmbr0,ip=dhcp,ip6=fd00::21/64,type=veth"}
+DHCP_NET = {"ip": "dhcp"}
+STATIC_NET = {"ip": "192.0.2.21/24", "gw": "192.0.2.1"}
+
+
+@table(
+    "source, parameters, started, addresses, warning",
+    {
+        "stopped source": ({}, {}, True, DHCP_NET, None),
+        "running source": (RUNNING, {}, True, DHCP_NET, None),
+        "start false": ({}, {"start": False}, False, DHCP_NET, None),
+        "template": ({"template": 1}, {"full": True, "storage": "local-zfs"}, True, DHCP_NET, None),
+        "new address": (
+            STATIC, {"ip": "192.0.2.22/24"}, True, {**STATIC_NET, "ip": "192.0.2.22/24"}, None
+        ),
+        "switched to DHCP": (STATIC, {"ip": "dhcp"}, True, DHCP_NET, None),
+        "address in use and start true": (STATIC, {"start": True}, True, STATIC_NET, None),
+        "address of a stopped source": ({**STATIC, "running": False}, {}, True, STATIC_NET, None),
+        "address in use": (STATIC, {}, False, STATIC_NET, Mentions("192.0.2.21", 104)),
+        "IPv6 address in use": (
+            STATIC_IPV6, {}, False, {"ip": "dhcp", "ip6": "fd00::21/64"}, Mentions("fd00::21", 104)
+        ),
+        "no gateway": (
+            {}, {"ip": "192.0.2.32/24"}, True, {"ip": "192.0.2.32/24"}, Mentions("gateway")
+        ),
+    },
+)  # fmt: skip
+def test_a_clone_is_started_unless_its_address_is_in_use(
+    api, source, parameters, started, addresses, warning
+):
+    api.host.add(104, **source)
+
+    response = change(api, "clone", new_vm_name="test_clone", **parameters)
+
+    data = {"vm_id": 105, "started": started}
+    if warning:
+        data["warnings"] = [warning]
+    assert_success(response, "Cloned VM 104 to new VM 105 (test_clone)", data)
+    assert api.host.is_running(105) == started
+    assert api.host.snapshots(104) == [], "the temporary snapshot is removed"
+    config = api.host.config(105)
+    assert config["hostname"] == "test-clone"
+    assert config["rootfs"] == f"{parameters.get('storage', 'local-lvm')}:vm-105-disk-0,size=8G"
+    net0 = dict(option.split("=") for option in config["net0"].split(","))
+    assert net0.pop("hwaddr") != api.host.mac(104)
+    assert net0 == {"name": "eth0", "bridge": "vmbr0", "type": "veth", **addresses}
+
+
+@table(
+    "source, parameters, fact",
+    {
+        "an address without net0": ({"net0": None}, {"ip": "dhcp"}, "net0"),
+        "a linked clone of a running container": (RUNNING, {"full": False}, "full"),
+        "the id of a container": (RUNNING, {"new_vm_id": 106}, 106),
+        "the id of a virtual machine": (RUNNING, {"new_vm_id": 900}, 900),
+    },
+)
+def test_an_impossible_clone_is_refused_before_any_command(api, source, parameters, fact):
+    api.host.add(104, **source)
+    api.host.add(106)
+    api.host.add_virtual_machine(900)
+    assert_error(change(api, "clone", **parameters), 409, "nothing_done", error=Mentions(fact))
+    assert api.host.changes() == []
+
+
+def clone_with_any_id(api, vm_id=100):
+    """Return the id that a clone gets, or None if no id is free."""
+    response = change(api, "clone", vm_id, new_vm_id=None)
+    if response.status != 200:
+        assert_error(response, 409, "nothing_done")
+        return None
+    assert api.host.is_running(response.body["data"]["vm_id"])
+    return response.body["data"]["vm_id"]
+
+
+@table(
+    "containers, datacenter, free",
+    {
+        "next-id": ({}, "next-id: lower=121,upper=125\n", [121, 122, 124]),
+        "allowed": ({"allowed": [100, 140, 141, 139], "protected": [139]}, "", [140, 141]),
+    },
+)
+def test_simultaneous_clones_get_different_free_ids(start, containers, datacenter, free):
+    api = start(containers=containers)
+    api.host.add(100)
+    api.host.add_virtual_machine(123)
+    write_file(api.host.pve / "datacenter.cfg", "keyboard: de\n" + datacenter)
+    clones = [api.background(clone_with_any_id, api) for _ in range(4)]
+    assert sorted(filter(None, (clone.result() for clone in clones))) == free
+
+    assert change(api, "destroy", free[0]).status == 200
+    assert clone_with_any_id(api) is None, "a client may still repeat that deletion"
+
+
+@table("seconds, new_id", {"within the delay": (600, 102), "after the delay": (0, 100)})
+def test_the_id_of_a_deleted_container_is_reused_after_a_delay(start, seconds, new_id):
+    api = start(constants={"ID_REUSE_SECONDS": seconds})
+    api.host.add_many([100, 101])
+    assert change(api, "destroy", 100).status == 200
+    assert clone_with_any_id(api, 101) == new_id
+
+
+def test_a_clone_reports_each_warning_once_and_inherited_protection(api):
+    api.host.add(104, protection=1)
+    api.host.inject("clone", 104, exit_status=0, works=True, stdout="WARN: old lxc.cgroup.\n" * 8)
+    warnings = ["WARN: old lxc.cgroup.", Mentions(105, "protect")]
+    assert_success(change(api, "clone"), CLONED, {**STARTED_CLONE, "warnings": warnings})
+
+
+def test_a_failed_clone_removes_its_temporary_snapshot(api):
+    stderr = "clone failed: not enough free space (1 < 2)"
+    api.host.add(104, running=True)
+    api.host.inject("clone", 104, stderr=stderr + "\n")
+    assert_error(change(api, "clone"), 409, "nothing_done", error=stderr, details=stderr)
+    assert api.host.snapshots(104) == []
+
+
+def test_a_temporary_snapshot_that_remains_is_a_warning(api):
+    api.host.add(104, running=True)
+    api.host.inject("delsnapshot", 104, stderr="snapshot is busy\n")
+    response = change(api, "clone")
+    (name,) = api.host.snapshots(104)
+    warnings = [Mentions("snapshot is busy"), Mentions(f"pct delsnapshot 104 {name}")]
+    assert_success(response, CLONED, {**STARTED_CLONE, "warnings": warnings})
+
+
+def test_no_advice_names_a_temporary_snapshot_that_does_not_exist(api):
+    api.host.add(104, running=True)
+    api.host.inject("snapshot", 104, stderr="lvcreate: got timeout\n")
+    response = change(api, "clone")
+    assert_error(response, 500, "unknown", details=Mentions("pct snapshot 104"))
+    assert "pct delsnapshot" not in response.body["details"]
+
+
+@table(
+    "command, vm_id, fault, status",
+    {
+        "the final lock": (
+            "clone", 104, {"works": True, "stderr": "can't lock file '/run/lock/lxc/x'\n"}, 409
+        ),
+        "the storage filled up": (
+            "clone", 104,
+            {
+                "works": True,
+                "exit_status": 0,
+                "stdout": "WARNING: /etc not present in CT, is the rootfs mounted?\n",
+            },
+            500,
+        ),
+        "the address": (
+            "set", 105,
+            {"exit_status": 2, "stderr": "400 Parameter verification failed.\nnet0: is odd\n"},
+            500,
+        ),
+        "the start": ("start", 105, {"stderr": "startup for container '105' failed\n"}, 500),
+        "a lock before the start": ("start", 105, {"stderr": "CT is locked (backup)\n"}, 409),
+    },
+)  # fmt: skip
+def test_a_failure_after_the_copy_is_incomplete_and_names_the_clone(
+    api, command, vm_id, fault, status
+):
+    api.host.add(104)
+    api.host.inject(command, vm_id, **fault)
+    response = change(api, "clone", ip="dhcp")
+    details = Mentions("pct clone 104 105")
+    assert_error(response, status, "incomplete", details=details, data=STOPPED_CLONE)
+    assert not api.host.is_running(105)
+
+
+def add_clone_source(host, node, **settings):
+    """Add container 104, which uses 5 GB of its root disk in the pool pve/data."""
+    host.add(104, node=node, running=True, **settings)
+    host.report_container(104, maxdisk=8 * GIB, disk=5 * GIB)
+
+
+@table(
+    "node, parameters, pool, storage",
+    {
+        "local": ("pve1", {}, "pve/data", "local-lvm"),
+        "remote": ("pve2", {}, "pve/data", "local-lvm"),
+        "target storage": ("pve1", {"storage": "second"}, "other/more", "second"),
+    },
+)
+def test_a_clone_that_does_not_fit_its_thin_pool_is_refused(
+    cluster, node, parameters, pool, storage
+):
+    add_clone_source(cluster.host, node)
+    cluster.host.fill_pool(pool, 95, node=node)
+    response = change(cluster, "clone", **parameters)
+    assert_error(response, 409, "nothing_done", error=Mentions(storage))
+    assert cluster.host.changes() == []
+    assert [(call.node, call.argv[-1]) for call in cluster.host.calls("lvs")] == [(node, pool)]
+
+
+# `before` and `after` are the usage of pve/data in percent, which is also GB.
+@table(
+    "parameters, before, after",
+    {
+        "it just fits": ({}, 94.8, 99.8),
+        "the source's pool is nearly full": ({"storage": "second"}, 96, 96),
+        "somebody else fills the source's pool": ({"storage": "second"}, 94, 100),
+    },
+)
+def test_a_clone_succeeds_if_its_own_thin_pool_has_room(api, parameters, before, after):
+    add_clone_source(api.host, "proxmox")
+    api.host.fill_pool("pve/data", before)
+    with api.host.hold("clone", 104):
+        request = api.background(change, api, "clone", **parameters)
+        api.host.wait_until_held("clone", 104)
+        api.host.fill_pool("pve/data", after)
+    assert_success(request.result(), CLONED, STARTED_CLONE)
+
+
+@table(
+    "node, disks, pool",
+    {
+        "local": ("pve1", {}, "pve/data"),
+        "remote": ("pve2", {}, "pve/data"),
+        "mount point": ("pve1", {"mp0": "second:data,mp=/srv,size=1G"}, "other/more"),
+    },
+)
+def test_a_clone_that_fills_its_thin_pool_is_incomplete(cluster, node, disks, pool):
+    add_clone_source(cluster.host, node, **disks)
+    cluster.host.fill_pool(pool, 94, node=node)
+    with cluster.host.hold("clone", 104):
+        request = cluster.background(change, cluster, "clone")
+        cluster.host.wait_until_held("clone", 104)
+        cluster.host.fill_pool(pool, 100, node=node)
+    assert_error(request.result(), 500, "incomplete", details=TEXT, data=STOPPED_CLONE)
+
+
+def test_a_linked_clone_needs_no_room(api):
+    api.host.add(104, template=1)
+    api.host.fill_pool("pve/data", 99.99)
+    assert_success(change(api, "clone"), CLONED, STARTED_CLONE)
+
+
+# Read endpoints
+
+# What the API shows of a stopped container with the default settings of `Host.add`.
+STOPPED_STATUS = {
+    "vm_id": 104,
+    "lxc_id": 104,
+    "node": "proxmox",
+    "name": "ct104",
+    "status": "stopped",
+    "lock": None,
+    "template": False,
+    "onboot": False,
+    "tags": [],
+    "cores": 2,
+    "cpu": 2,
+    "cpu_usage": 0,
+    "memory": 2048,
+    "memory_used": 0,
+    "memory_shared": 0,
+    "swap": 512,
+    "swap_used": 0,
+    "pressure": None,
+    "disk": 8,
+    "disk_used": None,
+    "uptime": 0,
+    "network_in": 0,
+    "network_out": 0,
+    "disk_read": 0,
+    "disk_write": 0,
+    "addresses": [],
+    "last_backup": None,
+}
+# The same of a running container whose usage is not known.
+RUNNING_STATUS = {
+    **STOPPED_STATUS,
+    "status": "running",
+    "cpu_usage": None,
+    "memory_used": None,
+    "memory_shared": None,
+    "swap_used": None,
+    "uptime": None,
+    "network_in": None,
+    "network_out": None,
+    "disk_read": None,
+    "disk_write": None,
+    "addresses": None,
+}
+# What the API makes of the simulated cgroup.
+CGROUP_STATUS = {
+    "memory_used": 500,
+    "memory_shared": 50,
+    "swap_used": 7,
+    "pressure": {"cpu": 2.38, "memory": 1.17, "io": 0.63},
+    "disk_read": 1048576,
+    "disk_write": 2097152,
+}
+# A report of pvestatd, and what the API makes of it.
+REPORT = {
+    "uptime": 600,
+    "cpus": 2,
+    "cpu": 0.25,
+    "maxmem": 2 * GIB,
+    "mem": 300 * MIB,
+    "maxdisk": 9 * GIB,
+    "disk": 3 * GIB,
+    "netin": 11,
+    "netout": 12,
+    "diskread": 13,
+    "diskwrite": 14,
+}
+REPORTED_STATUS = {
+    **RUNNING_STATUS,
+    "uptime": 600,
+    "cpu_usage": 25,
+    "memory_used": 300,
+    "disk_used": 3,
+    "network_in": 11,
+    "network_out": 12,
+    "disk_read": 13,
+    "disk_write": 14,
+}
+
+
+# `listed` is the container's row in the list, and `closer` what its own status adds to that.
+@table(
+    "container, report, listed, closer",
+    {
+        "stopped": ({}, None, STOPPED_STATUS, {}),
+        "template": ({"template": 1}, None, {**STOPPED_STATUS, "template": True}, {}),
+        "locked and without limits": (
+            {"cores": None, "memory": None, "swap": None, "lock": "backup"},
+            None,
+            {
+                **STOPPED_STATUS,
+                "lock": "backup",
+                "cores": None,
+                "cpu": os.cpu_count(),
+                "memory": 512,
+                "swap": 0,
+            },
             {},
+        ),
+        "running": (
+            {"running": True, "tags": "web;prod", "onboot": 1, "hostname": "web-9"},
+            None,
+            {**RUNNING_STATUS, "tags": ["web", "prod"], "onboot": True, "name": "web-9"},
+            CGROUP_STATUS,
+        ),
+        "running with a report": (RUNNING, REPORT, REPORTED_STATUS, CGROUP_STATUS),
+        "started since its report": (
+            RUNNING,
+            {**REPORT, "status": "stopped", "age": 9},
+            RUNNING_STATUS,
+            CGROUP_STATUS,
+        ),
+        "stopped since its report": ({}, REPORT, STOPPED_STATUS, {}),
+    },
+)
+def test_the_status_of_a_local_container_is_read_from_files(api, container, report, listed, closer):
+    api.host.add(104, **container)
+    if report:
+        api.host.report_container(104, **report)
+    assert_success(api.get("/resource/vm/list"), "Found 1 containers", [listed])
+    for path in ("/resource/vm/status?vm_id=104", "/resource/lxc/status?container_id=104"):
+        assert_success(api.get(path), "Retrieved status for VM 104", {**listed, **closer})
+    assert api.host.calls() == []
+
+
+def test_the_list_is_sorted_and_has_no_virtual_machines(api):
+    api.host.add_many([1000, 104, 200])
+    api.host.add_virtual_machine(150)
+    response = api.get("/resource/lxc/list")
+    assert_success(response, "Found 3 containers", ANY)
+    assert [row["vm_id"] for row in response.body["data"]] == [104, 200, 1000]
+
+
+def test_the_configuration_of_a_container(api):
+    api.host.add(104, cores=3, mp3="tank:data,mp=/srv/data,size=512M", mp1="/srv,mp=/mnt")
+    data = {
+        "vm_id": 104,
+        "lxc_id": 104,
+        "cores": 3,
+        "memory_mb": 2048,
+        "swap_mb": 512,
+        "disk_gb": 8,
+        "hostname": "ct104",
+        "limits": {
+            "cores": {"min": 1, "max": min(128, os.cpu_count())},
+            "memory_mb": {"min": 64, "max": 16000},
+            "disk_gb": {"min": 8},
+        },
+        "mountpoints": [
+            {"disk": "mp1", "path": "/mnt", "size_gb": None, "volume": "/srv"},
+            {"disk": "mp3", "path": "/srv/data", "size_gb": 0.5, "volume": "tank:data"},
+        ],
+    }
+    response = api.get("/resource/lxc/config?lxc_id=104")
+    assert_success(response, "Successfully retrieved configuration for VM 104", data)
+    assert api.host.calls() == []
+
+
+@table(
+    "lines, cores, swap",
+    {
+        "pending changes count": (["", "[pve:pending]", "cores: 6", "delete: swap"], 6, 0),
+        "snapshots do not": (["", "[old]", "cores: 1", "snaptime: 1"], 2, 512),
+        "pending changes and a snapshot": (
+            ["", "[pve:pending]", "cores: 6", "", "[old]", "cores: 1", "snaptime: 1"],
+            6,
+            512,
+        ),
+        "U+2028 does not end a line": (["#a description\u2028cores: 9"], 2, 512),
+    },
+)
+def test_which_lines_make_up_the_configuration(api, lines, cores, swap):
+    api.host.add(104)
+    api.host.append_to_config(104, *lines)
+    data = get_data(api, "/resource/vm/config?vm_id=104")
+    assert (data["cores"], data["swap_mb"]) == (cores, swap)
+
+
+BACKUP_FINISHED = "INFO: Finished Backup of VM 104 (00:00:35)"
+
+
+@table(
+    "running, name, last_line, succeeded",
+    {
+        "finished": (True, "web", BACKUP_FINISHED, True),
+        "finished and stopped": (False, "web", BACKUP_FINISHED, True),
+        "failed": (True, "web", "ERROR: Backup of VM 104 failed - x", False),
+        "in progress": (True, "web", "INFO: creating archive", False),
+        "of an earlier container with this id": (False, "old", BACKUP_FINISHED, False),
+        "of a container with a longer name": (False, "web-2", BACKUP_FINISHED, False),
+    },
+)
+def test_only_a_finished_backup_is_the_last_backup(start, running, name, last_line, succeeded):
+    api = start()
+    api.host.add(104, hostname="web", running=running)
+    log = api.host.directory / "vzdump/lxc-104.log"
+    lines = ["INFO: Starting Backup", f"INFO: CT Name: {name}", *["INFO: a"] * 999, last_line]
+    log.write_text("\n".join(lines) + "\n")
+    os.utime(log, (9, 1795461031))
+    status = get_data(api, "/resource/vm/status?vm_id=104")
+    assert status["last_backup"] == ("2026-11-23T19:10:31Z" if succeeded else None)
+    sample = metrics(api).get('container_last_backup_timestamp_seconds{container_id="104"}')
+    assert sample == (1795461031 if succeeded else None)
+
+
+def machine_uptime():
+    return int(float(Path("/proc/uptime").read_text().split()[0]))
+
+
+def assert_node_status(client, node, disk_total, disk_used):
+    """Check a node's status. Its load, uptime and CPU count are those of this machine."""
+    uptime_before = machine_uptime()
+    response = client.get(f"/resource/node/status?node_name={node}")
+    data = {
+        "node": node,
+        "cpu_usage": 37.5,
+        "cpu_count": os.cpu_count(),
+        "load_average": [ANY, ANY, ANY],
+        "memory_usage": 25,
+        "memory_total": 16000,
+        "memory_used": 4000,
+        "swap_total": 900,
+        "swap_used": 800,
+        "disk_total": disk_total,
+        "disk_used": disk_used,
+        "uptime": ANY,
+        "version": TEXT if os.path.exists("/usr/share/perl5/PVE/pvecfg.pm") else None,
+    }
+    assert_success(response, f"Retrieved status for node '{node}'", data)
+    assert uptime_before <= response.body["data"]["uptime"] <= machine_uptime()
+    assert all(isinstance(load, float) for load in response.body["data"]["load_average"])
+
+
+def test_the_status_of_this_node(api):
+    api.host.report_node("proxmox", cpu=0.375)
+    disk = shutil.disk_usage("/")
+    used = pytest.approx(disk.used / GIB, abs=5)
+    assert_node_status(api, "proxmox", round(disk.total / GIB, 2), used)
+    assert api.host.calls() == []
+
+
+def test_the_kernels_own_meminfo_is_understood(start):
+    api = start(constants={"MEMINFO": "/proc/meminfo"})
+    node = get_data(api, "/resource/node/status?node_name=proxmox")
+    assert 0 < node["memory_used"] < node["memory_total"]
+    assert 0 < node["disk_used"] <= node["disk_total"]
+
+
+def test_a_single_host_is_a_quorate_node_without_a_cluster(api):
+    # The address comes from this machine's /etc/hosts.
+    node = {"name": "proxmox", "online": True, "local": True, "address": ANY}
+    data = {"cluster": None, "quorate": True, "nodes": [node]}
+    assert_success(api.get("/resource/cluster/status"), "Retrieved cluster status", data)
+
+
+@table(
+    "vm_id, fact",
+    {
+        "unknown id": (999, 999),
+        "on a node that has left the cluster": (901, "renamed"),
+        "virtual machine": (902, "virtual machine"),
+    },
+)
+def test_an_id_that_is_not_a_known_container_is_not_found(api, vm_id, fact):
+    api.host.add_node_directory("renamed")
+    api.host.add(901, node="renamed")
+    api.host.add_virtual_machine(902)
+    assert_error(change(api, "set", vm_id), 404, "nothing_done", error=Mentions(fact))
+    for path in ("/resource/vm/status", "/resource/vm/config", "/snapshot/list"):
+        assert_error(api.get(f"{path}?vm_id={vm_id}"), 404, error=Mentions(fact))
+
+
+def test_an_unknown_node_is_not_found(api):
+    assert_error(api.get("/resource/node/status?node_name=other"), 404, error=Mentions("other"))
+
+
+# Parameters
+
+NOT_INTEGERS = [True, None, "", " 4", "+4", "-4", "4.1", "٤", "4\n", 4.5, 1e300, [4], {}]
+NOT_NAMES = ["", "-a", "a b", "a/b", "a\n", "é", 5, None]
+
+Parameter = namedtuple("Parameter", "kind name valid invalid")
+PARAMETERS = [
+    Parameter("set", "vm_id", [100, 999999, "999999"], [99, 1000000, *NOT_INTEGERS]),
+    Parameter("set", "cores", [1, 128, "128", "007", "4.0"], [0, 129, -1, *NOT_INTEGERS]),
+    Parameter("memory", "memory", [64, 1048576], [63, 1048577, "64 MB"]),
+    Parameter("memory", "swap", [0, 1048576, None], [-1, 1048577]),
+    Parameter("resize", "disk_size", [1, 16384], [0, 16385, 1.5]),
+    Parameter("resize", "disk", ["rootfs", "mp0", "mp255"], ["mp256", "mp01", "", 0]),
+    Parameter("resize", "current_size", [8, 0.5, "8"], [-1, "x", True, "8G"]),
+    Parameter("snapshot", "snapshot_name", ["a", "1_-", "a" * 100], ["a" * 101, *NOT_NAMES]),
+    Parameter("snapshot", "description", ["a\nb\r\n", "é" * 1024], ["a" * 1025, "\0", "\ud800"]),
+    Parameter("clone", "new_vm_id", [100, 999999], [99, 1000000, 104]),
+    Parameter("clone", "new_vm_name", ["a_b", "a.b", "a" * 63], ["a" * 64, "a..b", *NOT_NAMES]),
+    Parameter("clone", "start", [True, 0, "False", "yes", None], [2, "x", []]),
+    Parameter("clone", "full", [False, 1, "true", "off", None], ["", 1.5]),
+    Parameter(
+        "clone",
+        "ip",
+        ["dhcp", "192.0.2.5/24", "192.0.2.5/8", "192.0.2.5/32", "fd00::5/128"],
+        ["192.0.2.5", "192.0.2.5/7", "192.0.2.5/33", "a/24", 5],
+    ),
+    Parameter("clone", "storage", ["local-lvm"], ["-x", "a b", "", "a/b", 5]),
+    Parameter("shutdown", "timeout", [1, 3600], [0, 3601, 1.5]),
+]
+
+
+def parameter_row(parameter, value):
+    shown = repr(value) if len(repr(value)) < 20 else f"{len(value)} characters"
+    return pytest.param(parameter.kind, parameter.name, value, id=f"{parameter.name}={shown}")
+
+
+@pytest.mark.parametrize(
+    "kind, name, value", [parameter_row(row, value) for row in PARAMETERS for value in row.valid]
+)
+def test_a_valid_parameter_passes_validation(api, kind, name, value):
+    """The container does not exist, which the daemon only notices after validation."""
+    assert_error(change(api, kind, **{name: value}), 404, "nothing_done")
+
+
+@pytest.mark.parametrize(
+    "kind, name, value", [parameter_row(row, value) for row in PARAMETERS for value in row.invalid]
+)
+def test_an_invalid_parameter_is_refused_by_name(api, kind, name, value):
+    assert_error(change(api, kind, **{name: value}), 400, "nothing_done", error=Mentions(name))
+
+
+@table(
+    "name, status",
+    {"50 characters": ("a" * 50, 404), "51 characters": ("a" * 51, 400), "option": ("-a", 400)},
+)
+def test_a_node_name_is_validated(api, name, status):
+    assert_error(api.get(f"/resource/node/status?node_name={name}"), status)
+
+
+def test_an_integer_may_be_written_with_a_decimal_point(api):
+    api.host.add(104)
+    response = api.post("/scale/cores", b'{"vm_id": 104.0, "cores": 1.0}')
+    assert_success(response, "CPU cores set to 1 for VM 104")
+    assert api.host.changes() == ["pct set 104 --cores 1"]
+
+
+@table(
+    "ip, gateway",
+    {
+        "no address": (None, "192.0.2.1"),
+        "DHCP": ("dhcp", "192.0.2.1"),
+        "prefix length": ("192.0.2.5/24", "192.0.2.1/24"),
+        "other family": ("192.0.2.5/24", "fd00::1"),
+    },
+)
+def test_a_gateway_must_match_a_static_address(api, ip, gateway):
+    response = change(api, "clone", ip=ip, gateway=gateway)
+    assert_error(response, 400, "nothing_done", error=Mentions("gateway"))
+
+
+@table(
+    "names, status",
+    {
+        "lxc_id": ({"lxc_id": 104}, 200),
+        "container_id": ({"container_id": "104"}, 200),
+        "all agree": ({"vm_id": 104, "lxc_id": "104", "container_id": 104}, 200),
+        "two disagree": ({"vm_id": 104, "lxc_id": 105}, 400),
+        "unknown name": ({"vmid": 104}, 400),
+        "missing": ({}, 400),
+    },
+)
+def test_the_aliases_of_vm_id_must_agree(api, names, status):
+    api.host.add(104)
+    assert api.post("/scale/cores", {"cores": 1, **names}).status == status
+    query = "&".join(f"{name}={value}" for name, value in names.items())
+    assert api.get(f"/resource/vm/config?{query}").status == status
+
+
+@pytest.mark.parametrize(
+    "name_alias, id_alias", [("hostname", "new_lxc_id"), ("new_lxc_name", "new_vm_id")]
+)
+def test_the_parameters_of_a_clone_have_aliases(api, name_alias, id_alias):
+    api.host.add(104)
+    response = api.post("/clone/create", {"vm_id": 104, name_alias: "web", id_alias: 105})
+    assert_success(response, CLONED, STARTED_CLONE)
+
+
+BODY = b'{"vm_id": 104, "cores": 1}'
+JSON = "application/json"
+
+
+@table(
+    "path, body, content_type, status",
+    {
+        "plain": ("/scale/cores", BODY, JSON, 200),
+        "charset": ("/scale/cores", BODY, "application/json; charset=utf-8", 200),
+        "byte order mark": ("/scale/cores", b"\xef\xbb\xbf" + BODY, JSON, 200),
+        "repeated slashes": ("//scale///cores", BODY, JSON, 200),
+        "64 KiB": ("/scale/cores", BODY.ljust(65536), JSON, 200),
+        "over 64 KiB": ("/scale/cores", BODY.ljust(65537), JSON, 413),
+        "form": ("/scale/cores", BODY, "application/x-www-form-urlencoded", 415),
+        "text": ("/scale/cores", BODY, "text/plain", 415),
+        "parameter in the query": ("/scale/cores?vm_id=104", b'{"cores": 1}', JSON, 400),
+        "array": ("/scale/cores", b"[1]", JSON, 400),
+        "truncated": ("/scale/cores", b"{", JSON, 400),
+        "two values": ("/scale/cores", b'{"vm_id": 104, "cores": 1, "cores": 4}', JSON, 400),
+        "NaN": ("/scale/cores", b'{"vm_id": 104, "cores": 1, "x": NaN}', JSON, 400),
+        "not UTF-8": ("/scale/cores", b'{"vm_id": "\xff"}', JSON, 400),
+        "deep nesting": ("/scale/cores", b"[" * 50000, JSON, 400),
+    },
+)
+def test_a_post_takes_a_json_object(api, path, body, content_type, status):
+    api.host.add(104)
+    response = api.post(path, body, headers={"Content-Type": content_type})
+    if status == 200:
+        assert_success(response, "CPU cores set to 1 for VM 104")
+    else:
+        assert_error(response, status, "nothing_done")
+        assert api.host.changes() == []
+
+
+@table(
+    "query, body, status",
+    {
+        "query": ("vm_id=104&snapshot_name=old", None, 200),
+        "query and body": ("vm_id=104", {"snapshot_name": "old"}, 200),
+        "a missing parameter": ("vm_id=104", b"", 400),
+    },
+)
+def test_a_delete_takes_parameters_from_query_and_body(api, query, body, status):
+    api.host.add(104, snapshots=["old"])
+    assert api.delete(f"/snapshot/delete?{query}", body).status == status
+    assert api.host.snapshots(104) == ([] if status == 200 else ["old"])
+
+
+@pytest.mark.parametrize(
+    "path, status",
+    [
+        ("/resource/vm/config?vm_id=104&x=1", 400),
+        ("/resource/vm/config?vm_id=104&vm_id=1104", 400),
+        ("/resource/vm/config?vm_id=%ff", 400),
+        ("/resource/vm/config?vm_id=%3104", 200),
+        ("/routes?x=1", 200),
+        ("/resource/vm/list?vm_id=104", 400),
+        ("/resource/vm/list?_=1766&%ff", 200),
+        ("/metrics?x=1&vm_id=104", 200),
+        ("/health/check?x=1&x=%ff", 200),
+    ],
+)
+def test_which_queries_a_get_accepts(api, path, status):
+    api.host.add(104)
+    assert api.get(path).status == status
+
+
+# HTTP
+
+GET = "GET /routes HTTP/1.1"
+POST = "POST /scale/cores HTTP/1.1"
+JSON_TYPE = "Content-Type: application/json"
+LENGTH = f"Content-Length: {len(BODY)}"
+CHUNKED = "Transfer-Encoding: chunked"
+
+
+def raw_post(*headers, body=BODY):
+    return raw_request(POST, *headers, body=body)
+
+
+def head_of_size(size):
+    padding = size - len(raw_request(GET, "X-Long: "))
+    return raw_request(GET, "X-Long: " + "a" * padding)
+
+
+def chunk(data):
+    return b"%x\r\n%s\r\n" % (len(data), data)
+
+
+def chunked_post(body, *headers):
+    return raw_post(JSON_TYPE, CHUNKED, *headers, body=body)
+
+
+LAST_CHUNK = b"0\r\n\r\n"
+
+
+@table(
+    "data, expected",
+    {
+        "plain GET": (raw_request(GET), [200]),
+        "empty body": (raw_request(GET, "Content-Length: 0"), [200]),
+        "head under 32 KiB": (head_of_size(32767), [200]),
+        "absolute URL": (
+            raw_request(f"GET http://example.com/routes?api_key={KEY} HTTP/1.1"),
+            [200],
+        ),
+        "HTTP 1.0": (raw_request("GET /routes HTTP/1.0"), [200]),
+        "same key twice": (raw_request(GET, f"X-API-Key: {KEY}"), [200]),
+        "plain POST": (raw_post(JSON_TYPE, LENGTH), [200]),
+        "same type twice": (raw_post(JSON_TYPE, JSON_TYPE, LENGTH), [200]),
+        "a default type before JSON": (
+            raw_post("Content-Type: application/x-www-form-urlencoded", JSON_TYPE, LENGTH),
+            [200],
+        ),
+        "Expect": (raw_post(JSON_TYPE, LENGTH, "Expect: 100-continue"), [100, 200]),
+        "Expect in HTTP 1.0": (
+            raw_post(JSON_TYPE, LENGTH, "Expect: 100-continue").replace(b"HTTP/1.1", b"HTTP/1.0"),
+            [200],
+        ),
+        "one chunk": (chunked_post(chunk(BODY) + LAST_CHUNK), [200]),
+        "chunk extension and trailer": (
+            chunked_post(chunk(BODY[:-11]) + b"B;a=b\r\n" + BODY[-11:] + b"\r\n0\r\nX: y\r\n\r\n"),
+            [200],
+        ),
+        "chunks of 64 KiB": (
+            chunked_post(chunk(BODY) + chunk(b" " * (65536 - len(BODY))) + LAST_CHUNK),
+            [200],
+        ),
+    },
+)
+def test_a_well_framed_request_is_accepted(api, data, expected):
+    api.host.add(104)
+    assert statuses(api.exchange(data)) == expected
+
+
+@table(
+    "data, status",
+    {
+        "no length": (raw_post(JSON_TYPE, body=b""), 411),
+        "length over 64 KiB": (raw_post(JSON_TYPE, "Content-Length: 65537", body=b""), 413),
+        "huge length": (raw_post(JSON_TYPE, "Content-Length: 99999999999", body=b""), 413),
+        "same length twice": (raw_post(JSON_TYPE, LENGTH, LENGTH), 400),
+        "two lengths": (raw_post(JSON_TYPE, LENGTH, "Content-Length: 1"), 400),
+        "length with a sign": (raw_post(JSON_TYPE, f"Content-Length: +{len(BODY)}"), 400),
+        "length with an underscore": (raw_post(JSON_TYPE, "Content-Length: 2_6"), 400),
+        "a type that browsers allow": (
+            raw_post("Content-Type: text/plain; a=b, application/json", LENGTH),
+            415,
+        ),
+        "no host": (b"GET /routes HTTP/1.1\r\nConnection: close\r\n\r\n", 400),
+        "two hosts": (raw_request(GET, "Host: y"), 400),
+        "same host twice": (raw_request(GET, "Host: x"), 400),
+        "two keys": (raw_request(GET, "X-API-Key: another"), 401),
+        "space before a colon": (raw_request(GET, "X-A : b"), 400),
+        "folded header": (raw_request(GET, "X-A: b", " folded"), 400),
+        "NUL in a header": (raw_request(GET, "X-A: \0"), 400),
+        "header without a colon": (raw_request(GET, "no colon"), 400),
+        "no version": (raw_request("GET /routes"), 400),
+        "two spaces": (raw_request("GET  /routes HTTP/1.1"), 400),
+        "tab in the path": (raw_request("GET /ro\tutes HTTP/1.1"), 400),
+        "unknown method": (raw_request("BREW /routes HTTP/1.1"), 405),
+        "long path": (raw_request(f"GET /{'a' * 70000} HTTP/1.1"), 431),
+        "head over 32 KiB": (head_of_size(32769), 431),
+        "long header": (head_of_size(70000), 431),
+        "chunks with bare LF": (chunked_post((chunk(BODY) + LAST_CHUNK).replace(b"\r", b"")), 400),
+        "chunk size not hexadecimal": (chunked_post(b"x" + chunk(BODY) + LAST_CHUNK), 400),
+        "negative chunk size": (chunked_post(b"-1\r\n" + chunk(BODY) + LAST_CHUNK), 400),
+        "chunk without CRLF": (chunked_post(chunk(BODY)[:-2] + b"xx" + LAST_CHUNK), 400),
+        "chunk over 64 KiB": (chunked_post(chunk(b" " * 65537) + LAST_CHUNK), 413),
+        "chunks over 64 KiB": (chunked_post(chunk(b" ") * 65537 + LAST_CHUNK), 413),
+        "chunks and a length": (chunked_post(chunk(BODY) + LAST_CHUNK, "Content-Length: 5"), 400),
+        "chunks and gzip": (chunked_post(chunk(BODY) + LAST_CHUNK, "Transfer-Encoding: gzip"), 400),
+    },
+)
+def test_a_badly_framed_request_gets_one_json_error(api, data, status):
+    api.host.add(104)
+    text = api.exchange(data)
+    assert statuses(text) == [status]
+    expected = {"status": "error", "error": TEXT}
+    if data.startswith(b"POST"):
+        expected["outcome"] = "nothing_done"
+    assert json.loads(text.partition("\r\n\r\n")[2]) == expected
+    assert api.host.changes() == []
+
+
+def test_pipelined_requests_get_their_responses_in_order(api):
+    unknown = raw_request("GET /none HTTP/1.1", connection="keep-alive")
+    assert statuses(api.exchange(unknown + unknown + b"\r\n" + raw_request(GET))) == [404, 404, 200]
+
+
+def test_a_body_is_never_taken_for_the_next_request(api):
+    smuggled = raw_request(GET)
+    length = f"Content-Length: {len(smuggled)}"
+    first = raw_request("POST /none HTTP/1.1", length, body=smuggled, connection="keep-alive")
+    assert statuses(api.exchange(first + raw_request("GET /none HTTP/1.1"))) == [404, 404]
+
+
+def test_the_headers_of_a_response(api):
+    head, _, body = api.exchange(raw_request(GET)).partition("\r\n\r\n")
+    status_line, *lines = head.split("\r\n")
+    assert status_line == "HTTP/1.1 200 OK"
+    assert dict(line.split(": ", 1) for line in lines) == {
+        "Date": Matches(r"\w{3}, \d\d \w{3} \d{4} \d\d:\d\d:\d\d GMT"),
+        "Server": Matches(r"lxc_autoscale_api/\d+\.\d+\.\d+"),
+        "Cache-Control": "no-store",
+        "X-Content-Type-Options": "nosniff",
+        "Content-Type": "application/json",
+        "Content-Length": str(len(body.encode())),
+        "Connection": "close",
+    }
+
+
+@pytest.mark.parametrize(
+    "path, content_type",
+    [
+        ("/routes", "application/json"),
+        ("/metrics", "text/plain; version=0.0.4; charset=utf-8"),
+        ("/", "text/html; charset=utf-8"),
+    ],
+)
+def test_head_gets_the_headers_and_no_body(api, path, content_type):
+    text = api.exchange(raw_request(f"HEAD {path} HTTP/1.1"))
+    head, _, body = text.partition("\r\n\r\n")
+    assert (statuses(head), body) == ([200], "")
+    assert f"\r\nContent-Type: {content_type}\r\n" in head
+    assert re.search(r"\r\nContent-Length: [1-9]", head)
+    assert "\r\nAllow:" not in head
+
+
+@pytest.mark.parametrize(
+    "method, path, status, allow",
+    [
+        ("HEAD", "/scale/cores", 405, "POST, OPTIONS"),
+        ("GET", "/scale/cores", 405, "POST, OPTIONS"),
+        ("POST", "/routes", 405, "GET, HEAD, OPTIONS"),
+        ("PUT", "/clone/delete", 405, "DELETE, OPTIONS"),
+        ("OPTIONS", "/clone/delete", 204, "DELETE, OPTIONS"),
+        ("OPTIONS", "/routes", 204, "GET, HEAD, OPTIONS"),
+    ],
+)
+def test_another_method_gets_the_allowed_ones(api, method, path, status, allow):
+    response = api.request(method, path)
+    assert (response.status, response.headers["Allow"]) == (status, allow)
+    if method in ("HEAD", "OPTIONS"):
+        assert response.body == ""
+    else:
+        assert_error(response, 405, "nothing_done" if method == "POST" else None)
+
+
+@pytest.mark.parametrize(
+    "method, path, outcome",
+    [
+        ("GET", "/none", None),
+        ("GET", "/routes/", None),
+        ("POST", "/none", "nothing_done"),
+        ("DELETE", "/none", "nothing_done"),
+    ],
+)
+def test_an_unknown_path_is_named_in_the_error(api, method, path, outcome):
+    response = api.request(method, path)
+    assert_error(response, 404, outcome, error=Mentions(path))
+    assert response.headers["Allow"] is None
+
+
+# Connections
+
+
+@table(
+    "data",
+    {
+        "half a request line": raw_request(GET)[:10],
+        "half a head": raw_request(GET)[:-2],
+        "half a body": raw_post(JSON_TYPE, LENGTH, body=b"{"),
+    },
+)
+def test_an_unfinished_request_times_out(start_shared, data):
+    api = start_shared(constants={"REQUEST_SECONDS": 0.3})
+    started = time.monotonic()
+    assert statuses(api.exchange(data)) == [408]
+    assert time.monotonic() - started >= 0.3
+
+
+def test_a_request_that_arrives_byte_by_byte_times_out(start):
+    api = start(constants={"REQUEST_SECONDS": 0.3})
+    with api.connect() as sock:
+        sock.sendall(raw_request(GET)[:-2] + b"X-Long: ")
+        for _ in range(600):
+            if select.select([sock], [], [], 0.05)[0]:
+                break
+            sock.sendall(b"a")
+        else:
+            pytest.fail("the daemon waits for as long as bytes arrive")
+        assert_error(read_response(sock), 408)
+
+
+def test_a_slow_client_does_not_delay_others(start):
+    api = start(constants={"REQUEST_SECONDS": 600})
+    with api.connect() as slow:
+        slow.sendall(raw_request(GET)[:-2])
+        assert api.get("/routes").status == 200
+        slow.sendall(b"\r\n")
+        assert read_response(slow).status == 200
+
+
+def test_an_idle_connection_is_closed_after_the_keep_alive_time(start):
+    api = start(constants={"KEEP_ALIVE_SECONDS": 0.7, "REQUEST_SECONDS": 600})
+    started = time.monotonic()
+    with open_keep_alive(api) as sock:
+        assert sock.recv(1) == b""
+    assert time.monotonic() - started >= 0.7
+
+
+def test_a_client_that_never_reads_loses_its_connection(start):
+    api = start(constants={"RESPONSE_SECONDS": 0.2, "KEEP_ALIVE_SECONDS": 600})
+    with api.connect() as sock:
+        # The responses, some 30 MB, are more than the kernel buffers.
+        sock.sendall(raw_request("GET /openapi.json HTTP/1.1", connection="keep-alive") * 500)
+        assert sock.recv(1, socket.MSG_PEEK) == b"H"
+        wait_until(lambda: api.count_connections() == 0)
+
+
+def test_the_longest_idle_connection_makes_room_for_a_new_one(start):
+    api = start(server={"max_connections": 3})
+    wait_until(lambda: api.count_connections() == 0)
+    with contextlib.ExitStack() as stack:
+        idle = []
+        for _ in range(3):
+            idle.append(stack.enter_context(open_keep_alive(api)))
+            time.sleep(0.2)  # a connection becomes idle a moment after its response was sent
+        assert api.get("/routes").status == 200
+        assert idle[0].recv(1) == b""
+        for sock in idle[1:]:
+            api.send(sock, "GET", "/routes")
+            assert read_response(sock).status == 200
+
+
+def test_a_connection_is_refused_if_all_others_are_busy(start):
+    api = start(server={"max_connections": 3})
+    busy = []
+    with contextlib.ExitStack() as stack:
+        for vm_id in (104, 105, 106):
+            api.host.add(vm_id)
+            stack.enter_context(api.host.hold("set", vm_id))
+            busy.append(api.background(change, api, "set", vm_id))
+            api.host.wait_until_held("set", vm_id)
+        assert_error(api.get("/routes"), 503, "nothing_done")
+    assert [request.result().status for request in busy] == [200, 200, 200]
+    api.wait_for_log("127.0.0.1 - - 503", "access_log")
+    wait_until(lambda: api.count_connections() <= 1)  # the refused one may still be open
+    assert metrics(api)["api_connections_refused_total"] == 1
+
+
+# Authentication and authorization
+
+UNAUTHORIZED = {"status": "error", "error": "Missing or invalid API key"}
+
+
+@table(
+    "key",
+    {
+        "none": None,
+        "wrong": "x",
+        "longer": KEY + "x",
+        "shorter": KEY[:-1],
+        "upper case": KEY.upper(),
+        "blank": " ",
+    },
+)
+def test_a_request_without_a_valid_key_is_unauthorized(api, key):
+    api.host.add(104)
+    paths = ["/routes", "/none", "/resource/vm/status?vm_id=104", "/routes?api_key=x"]
+    for response in [*(api.get(path, key=key) for path in paths), change(api, "set", key=key)]:
+        assert (response.status, response.body) == (401, UNAUTHORIZED)
+        assert response.headers["WWW-Authenticate"] == 'ApiKey realm="lxc_autoscale_api"'
+    assert api.host.calls() == []
+
+
+@table(
+    "path, headers, status",
+    {
+        "header": ("/routes", {"X-API-Key": KEY}, 200),
+        "query": (f"/routes?api_key={KEY}", {}, 200),
+        "query with parameters": (f"/operations?vm_id=104&api_key={KEY}", {}, 200),
+        "bearer token": ("/routes", {"Authorization": f"Bearer {KEY}"}, 200),
+        "another scheme": ("/routes", {"Authorization": f"Basic {KEY}"}, 401),
+    },
+)
+def test_where_a_key_may_be_sent(api, path, headers, status):
+    assert api.get(path, key=None, headers=headers).status == status
+
+
+@pytest.mark.parametrize("path", ["/", "/health/check", "/metrics"])
+def test_some_paths_need_no_key(api, path):
+    assert api.get(path, key=None).status == 200
+
+
+@pytest.mark.parametrize("kind", ["start", "destroy"])
+def test_a_read_only_key_reads_but_does_not_change(start_shared, kind):
+    api = start_shared(authentication={"read_only_keys": [READ_KEY]})
+    api.host.add(104)
+    assert api.get("/snapshot/list?vm_id=104", key=READ_KEY).status == 200
+    assert_error(change(api, kind, key=READ_KEY), 403, "nothing_done")
+    assert api.host.calls() == []
+
+
+def test_metrics_can_require_a_key(start):
+    api = start(authentication={"api_keys": [OTHER_KEY], "metrics": "key"})
+    response = api.get("/metrics", key=None)
+    assert (response.status, response.body) == (401, UNAUTHORIZED)
+    assert api.get("/metrics", key=OTHER_KEY).status == 200
+    assert metrics(api)["api_auth_failures_total"] == 1
+
+
+def test_authentication_can_be_disabled_with_a_warning(start):
+    api = start(authentication={"enabled": False})
+    api.host.add(104)
+    assert change(api, "set", key=None).status == 200
+    wait_until(lambda: api.log("error_log") == Mentions("WARNING", "authentication"))
+
+
+RESTRICTIONS = {
+    "protected": [107],
+    "allowed": [104, 105, 107],
+    "max_cores": 8,
+    "max_memory_mb": 4096,
+}
+
+
+@table(
+    "kind, parameters, status, setting",
+    {
+        "protected": ("set", {"vm_id": 107}, 403, "protected"),
+        "not allowed": ("set", {"vm_id": 108}, 403, "allowed"),
+        "not allowed and not there": ("set", {"vm_id": 555555}, 403, "allowed"),
+        "protected source": ("clone", {"vm_id": 107}, 403, "protected"),
+        "clone not allowed": ("clone", {"new_vm_id": 109}, 403, "allowed"),
+        "too many cores": ("set", {"cores": 9}, 400, "max_cores"),
+        "too much memory": ("memory", {"memory": 4097}, 400, "max_memory_mb"),
+        "too much swap": ("memory", {"memory": 64, "swap": 4097}, 400, "max_memory_mb"),
+    },
+)
+def test_the_configuration_can_forbid_a_change(start_shared, kind, parameters, status, setting):
+    api = start_shared(containers=RESTRICTIONS)
+    api.host.add_many([104, 107, 108])
+    assert_error(change(api, kind, **parameters), status, "nothing_done", error=Mentions(setting))
+    assert api.host.calls() == []
+
+
+@table(
+    "kind, parameters",
+    {
+        "clone": ("clone", {}),
+        "cores": ("set", {"cores": 8}),
+        "memory and swap": ("memory", {"memory": 4096, "swap": 4096}),
+    },
+)
+def test_a_change_within_the_restrictions_is_allowed(start_shared, kind, parameters):
+    api = start_shared(containers=RESTRICTIONS)
+    api.host.add(104)
+    assert change(api, kind, **parameters).status == 200
+
+
+def test_the_limits_for_scaling_are_the_lower_of_configuration_and_node(start):
+    api = start(nodes=NODES, containers={"max_cores": 8, "max_memory_mb": 4096})
+    api.host.add(104, node="pve2")
+    api.host.add(105, node="pve4")
+    api.host.report_node("pve2", cpus=9, memtotal=4097 * MIB)
+    api.host.report_node("pve4", cpus=7, memtotal=4095 * MIB)
+    for vm_id, cores, memory in [(104, 8, 4096), (105, 7, 4095)]:
+        assert get_data(api, f"/resource/vm/config?vm_id={vm_id}")["limits"] == {
+            "cores": {"min": 1, "max": cores},
+            "memory_mb": {"min": 64, "max": memory},
+            "disk_gb": {"min": 8},
+        }
+
+
+# Rate limiting
+
+
+def get_as(api, client, path="/routes", key=KEY):
+    """Send a request as a trusted proxy does for a client."""
+    return api.get(path, key=key, headers={"X-Forwarded-For": client})
+
+
+def test_a_client_over_the_rate_limit_is_told_when_to_retry(start):
+    api = start(rate_limiting={"max_requests_per_minute": 3, "time_window_seconds": 3600})
+    started = time.time()
+    responses = [get_as(api, "192.0.2.7") for _ in range(4)]
+    finished = time.time()
+
+    assert [response.status for response in responses] == [200, 200, 200, 429]
+    for response, remaining in zip(responses, ["2", "1", "0", "0"]):
+        assert response.headers["X-RateLimit-Limit"] == "3"
+        assert response.headers["X-RateLimit-Remaining"] == remaining
+        assert started + 3600 <= int(response.headers["X-RateLimit-Reset"]) <= finished + 3601
+    retry_after = int(responses[-1].headers["Retry-After"])
+    assert 3600 - (finished - started) <= retry_after <= 3600
+    assert responses[-1].body == {
+        "status": "error",
+        "error": "Rate limit exceeded",
+        "retry_after_seconds": retry_after,
+        "limit": 3,
+        "window_seconds": 3600,
+    }
+    assert metrics(api)["api_rate_limited_total"] == 1
+
+
+def test_the_rate_limits_window_slides(start):
+    """The daemon sees a request between `sent` and `received`, however busy the machine is."""
+    api = start(rate_limiting={"max_requests_per_minute": 2, "time_window_seconds": 1})
+    admitted = []
+    while len(admitted) < 3:
+        sent = time.monotonic()
+        status = get_as(api, "192.0.2.7").status
+        received = time.monotonic()
+        certainly_in_window = [each for each in admitted if received - each["sent"] < 1]
+        possibly_in_window = [each for each in admitted if sent - each["received"] < 1]
+        if status == 200:
+            assert len(certainly_in_window) < 2
+            admitted.append({"sent": sent, "received": received})
+        else:
+            assert status == 429
+            assert len(possibly_in_window) >= 2
+        time.sleep(0.4 if len(admitted) == 1 else 0.02)
+    # The second request is still in the window, although the first one has left it.
+    status = get_as(api, "192.0.2.7").status
+    assert status == 429 or time.monotonic() - admitted[1]["sent"] >= 1
+
+
+@table(
+    "path, key, status",
+    {
+        "valid": ("/routes", KEY, 429),
+        "wrong key": ("/routes", "wrong", 429),
+        "unknown path": ("/none", KEY, 429),
+        "open metrics": ("/metrics", None, 200),
+    },
+)
+def test_which_requests_the_rate_limit_refuses(start, path, key, status):
+    api = start(rate_limiting={"max_requests_per_minute": 1})
+    first = get_as(api, "192.0.2.7", key="wrong")
+    assert (first.status, first.headers["X-RateLimit-Remaining"]) == (401, "0")
+    assert get_as(api, "192.0.2.7", path, key).status == status
+
+
+# Every row has addresses of its own, because the rows share a daemon.
+@table(
+    "first, header, second, status",
+    {
+        "another address": ("192.0.2.1", "X-Forwarded-For", "192.0.2.2", 200),
+        "a forged first hop": ("192.0.2.3", "X-Forwarded-For", "203.0.113.9, 192.0.2.3", 429),
+        "a port and a proxy": ("192.0.2.4", "X-Forwarded-For", "192.0.2.4:47, 198.51.100.3", 429),
+        "X-Real-IP": ("192.0.2.5", "X-Real-IP", "192.0.2.5", 429),
+        "IPv4-mapped": ("192.0.2.6", "X-Forwarded-For", "::ffff:192.0.2.6", 429),
+        "the same IPv6 /64": ("2001:db8:0:1::1", "X-Forwarded-For", "2001:db8:0:1:f000::2", 429),
+        "the next IPv6 /64": ("2001:db8:0:2::1", "X-Forwarded-For", "2001:db8:0:3::1", 200),
+        "IPv6 in brackets": ("2001:db8:0:4::1", "X-Forwarded-For", "[2001:db8:0:4::1]:47", 429),
+    },
+)
+def test_who_counts_as_one_client_behind_a_proxy(start_shared, first, header, second, status):
+    api = start_shared(
+        rate_limiting={"max_requests_per_minute": 1, "time_window_seconds": 3600},
+        server={"trusted_proxies": ["127.0.0.1", "198.51.100.0/24"]},
+    )
+    assert get_as(api, first).status == 200
+    assert api.get("/routes", headers={header: second}).status == status
+    api.wait_for_log(f" {first} GET /routes 200 ", "access_log")
+
+
+def test_loopback_clients_are_not_limited(start):
+    api = start(rate_limiting={"max_requests_per_minute": 1})
+    for response in [api.get("/routes") for _ in range(3)]:
+        assert (response.status, response.headers["X-RateLimit-Limit"]) == (200, None)
+
+
+def test_rate_limiting_can_be_disabled(start):
+    api = start(rate_limiting={"enabled": False, "max_requests_per_minute": 1})
+    assert [get_as(api, "192.0.2.7").status for _ in range(3)] == [200, 200, 200]
+
+
+def test_clients_beyond_the_tracked_number_share_one_limit(start):
+    api = start(constants={"MAX_CLIENTS": 2}, rate_limiting={"max_requests_per_minute": 2})
+    responses = [get_as(api, f"192.0.2.{client}") for client in (1, 2, 3, 4, 5, 1, 2)]
+    assert [response.status for response in responses] == [200, 200, 200, 200, 429, 200, 200]
+
+
+def test_the_headers_of_an_untrusted_proxy_are_ignored(start):
+    api = start(
+        rate_limiting={"max_requests_per_minute": 1}, server={"trusted_proxies": ["192.0.2.1"]}
+    )
+    assert [get_as(api, "192.0.2.7").status for _ in range(3)] == [200, 200, 200]
+    wait_until(lambda: api.log("access_log").count("127.0.0.1 GET /routes") == 3)
+    assert "192.0.2.7" not in api.log("access_log")
+
+
+# Errors of pct: status, outcome and text
+
+
+@pytest.mark.parametrize(
+    "command, exit_status, stderr, status",
+    [
+        ("set", 255, "CT is locked (fstrim)", 409),
+        ("set", 255, "can't lock file '/run/lock/lxc/pve-config-104.lock' - got timeout", 409),
+        ("set", 255, "unable to get PID for CT 104 (not running?)", 409),
+        ("set", 255, "Configuration file 'nodes/pve/lxc/104.conf' does not exist", 404),
+        ("set", 255, "ipcc_send_rec[4] failed: Connection reset by peer", 503),
+        ("set", 255, "pve cluster filesystem not online.", 503),
+        ("set", 255, "please run as root", 500),
+        ("resize", 255, "Insufficient free space: 1280 extents needed, but only 12 available", 409),
+        ("resize", 255, "storage 'nas' does not exist", 409),
+        ("resize", 0, "can't resize this image format", 409),
+        ("resize", 255, "storage 'nas' is not online", 503),
+        ("resize", 0, "cfs-lock 'storage-ceph' error: got lock request timeout", 503),
+        ("snapshot", 255, "snapshot name 'new' already used", 409),
+        ("snapshot", 255, "snapshot feature is not available", 409),
+        ("snapshot", 255, "zfs error: cannot create snapshot 'rpool/x@a1': out of space", 409),
+        ("snapshot", 255, "you can't take a snapshot if it's a template", 409),
+        ("snapshot", 255, "unable to use snapshot name 'current' (reserved name)", 400),
+        ("delsnapshot", 255, "snapshot 'old' does not exist", 404),
+        ("delsnapshot", 255, "snapshot 'a1' needed by replication job '104-0' - run it first", 409),
+        ("rollback", 255, "can't rollback, 'a1' is not most recent snapshot on 'tank:x'", 409),
+        ("rollback", 255, "unable to rollback to incomplete snapshot (snapstate = delete)", 409),
+        ("clone", 255, "CT 105 already exists on node 'pve'", 409),
+        ("clone", 255, "VM 105 already exists on node 'pve'", 409),
+        ("clone", 255, "unable to clone mountpoint 'mp0' (type bind)", 409),
+        ("clone", 255, "clone failed: not enough free space (1073741824 < 8589934592)", 409),
+        ("clone", 255, "cluster not ready - no quorum?", 503),
+        ("clone", 255, "clone failed: unsupported Ubuntu version '26.04'", 500),
+        ("destroy", 255, "can't remove CT 104 - protection mode enabled", 409),
+        ("destroy", 255, "base volume 'base-104-disk-0' is still in use by linked clones", 409),
+        ("start", 255, "you can't start a CT if it's a template", 409),
+        ("start", 255, "startup for container '104' failed", 500),
+    ],
+)
+def test_the_status_for_an_error_of_pct(api, command, exit_status, stderr, status):
+    api.host.add(104, snapshots=["old"])
+    api.host.inject(command, 104, exit_status=exit_status, stderr=stderr + "\n")
+    outcome = "nothing_done" if status == 503 else Matches("nothing_done|incomplete")
+    assert_error(change(api, command), status, outcome, error=stderr, details=Mentions(stderr))
+
+
+BACKUP_LOCK = "CT is locked (backup)"
+FILE_LOCK = "can't lock file '/run/lock/lxc/pve-config-104.lock' - got timeout"
+OLD_FILE_LOCK = "can't lock file '/var/lock/lxc/pve-config-104.lock' - got timeout"
+STORAGE_LOCK = "can't lock file '/var/lock/pve-manager/pve-storage-zfs' - got timeout"
+WRITE_DENIED = "unable to open file '/etc/pve/nodes/pve/lxc/104.conf.tmp.9' - Permission denied"
+NO_PID = "unable to get PID for CT 104 (not running?)"
+NO_QUORUM = "cluster not ready - no quorum?"
+IN_USE = "Logical volume pve/x in use."
+OFFLINE = "storage 'nas' is not online"
+CLEANUP = "snapshot create failed: starting cleanup\n"
+TASK_LIST = "closing file '/var/log/pve/tasks/active' failed"
+# Options of `Host.inject`: what happens to the container while pct fails.
+GETS_LOCKED = {"lock": "backup"}
+STOPS = {"running": False}
+EXITS_0 = {"exit_status": 0}
+
+
+@pytest.fixture
+def fail_change(start_shared):
+    """Request a change whose pct command fails, and return the response."""
+    api = start_shared(constants={"STATE_SECONDS": 0})
+
+    def request(kind, running, stderr, fault):
+        api.host.add(104, running=running, snapshots=["old"])
+        api.host.inject("set" if kind == "memory" else kind, 104, stderr=stderr + "\n", **fault)
+        return change(api, kind)
+
+    return request
+
+
+@table(
+    "kind, running, stderr, fault, status",
+    {
+        # pct refuses while somebody else changes the container.
+        "set, locked": ("set", True, BACKUP_LOCK, GETS_LOCKED, 409),
+        "set, lock timeout": ("set", True, FILE_LOCK, STOPS, 409),
+        "set, no process": ("set", True, NO_PID, STOPS, 409),
+        "memory, locked": ("memory", True, BACKUP_LOCK, GETS_LOCKED, 409),
+        "resize, locked": ("resize", True, BACKUP_LOCK, GETS_LOCKED, 409),
+        "stop, locked after a notice": (
+            "stop", True, BACKUP_LOCK,
+            {**GETS_LOCKED, "stdout": "vm 104 - unable to parse config: Cores: 7\n"}, 409,
+        ),
+        "stop, lock timeout": ("stop", True, OLD_FILE_LOCK, GETS_LOCKED, 409),
+        "reboot, not running": ("reboot", True, "VM 104 not running", STOPS, 409),
+        "clone, no quorum": ("clone", False, NO_QUORUM, {"running": True}, 503),
+        # pct refuses, and the container is unchanged.
+        "clone from a snapshot, no quorum": ("clone", True, NO_QUORUM, {}, 503),
+        "snapshot, lock timeout": ("snapshot", True, FILE_LOCK, {}, 409),
+        "rollback, lock timeout": ("rollback", True, FILE_LOCK, {}, 409),
+        "rollback, not the newest": (
+            "rollback", True, "can't rollback, 'old' is not most recent snapshot", {}, 409
+        ),
+        "destroy, protected": (
+            "destroy", True, "can't remove CT 104 - protection mode enabled", {}, 409
+        ),
+        "destroy, under HA": (
+            "destroy", True, "unable to remove CT 104 - used in HA resources and", {}, 409
+        ),
+        # pct fails, and any work that it had done would be visible.
+        "set, write denied": ("set", True, WRITE_DENIED, {}, 503),
+        "memory while stopped, write denied": ("memory", False, WRITE_DENIED, {}, 503),
+        "snapshot, storage lock": ("snapshot", False, STORAGE_LOCK, {}, 409),
+        "clone, storage offline": ("clone", False, f"clone failed: {OFFLINE}", {}, 503),
+        "resize, storage offline": ("resize", False, OFFLINE, EXITS_0, 503),
+    },
+)  # fmt: skip
+def test_a_failure_without_effect_is_nothing_done(
+    fail_change, kind, running, stderr, fault, status
+):
+    response = fail_change(kind, running, stderr, fault)
+    assert_error(response, status, "nothing_done", details=Mentions(stderr))
+
+
+@table(
+    "kind, running, stderr, fault, status",
+    {
+        # These commands take the lock again, or repeat their checks, after they have done work.
+        "snapshot, lock timeout": ("snapshot", True, FILE_LOCK, STOPS, 409),
+        "snapshot, lock timeout after output": (
+            "snapshot", True, FILE_LOCK, {"lock": "snapshot", "stdout": "made\n"}, 409
+        ),
+        "rollback, lock timeout": ("rollback", True, FILE_LOCK, STOPS, 409),
+        "rollback, no quorum": ("rollback", True, NO_QUORUM, STOPS, 500),
+        "rollback, already running": ("rollback", True, "CT 104 already running", {}, 409),
+        # The container has changed.
+        "set, applied": ("set", True, "Device /dev/ttyUSB0 does not exist", {"works": True}, 500),
+        "rollback, write denied": ("rollback", True, WRITE_DENIED, STOPS, 500),
+        "snapshot, lock remains": ("snapshot", True, IN_USE, {"lock": "snapshot"}, 409),
+        "reboot, no process": ("reboot", True, NO_PID, STOPS, 409),
+        # The command may have done work that is not visible.
+        "memory while running, write denied": ("memory", True, WRITE_DENIED, {}, 500),
+        "destroy, write denied": ("destroy", False, WRITE_DENIED, {}, 500),
+        "destroy, volume in use": ("destroy", False, IN_USE, {}, 409),
+        "destroy, storage lock": ("destroy", False, STORAGE_LOCK, {}, 409),
+        "shutdown, did not stop": ("shutdown", True, "container did not stop", {}, 409),
+        "rollback, did not stop": ("rollback", True, "container did not stop", {}, 409),
+        "start, no process": ("start", False, NO_PID, {}, 500),
+        "start, no pid fd": ("start", False, "failed to open /proc/7 pid fd", {}, 500),
+        "clone, cleanup failed": ("clone", False, "clone failed: lvremove 'pve/x' error", {}, 500),
+        "resize, cut off earlier": ("resize", False, "disk is already at specified size", {}, 409),
+        "resize, write denied": ("resize", False, WRITE_DENIED, EXITS_0, 500),
+        # The output shows that pct had begun.
+        "snapshot, cleanup": ("snapshot", True, "no space left", {"stdout": CLEANUP}, 409),
+        "snapshot, cleanup with lvremove": (
+            "snapshot", True, "no space left", {"stdout": CLEANUP + "lvremove x\n"}, 409
+        ),
+        "clone, file system created": ("clone", False, OFFLINE, {"stdout": "UUID: 1\n"}, 500),
+        # pct exits 0 without the promised result.
+        "resize, size unchanged": (
+            "resize", False, "", {**EXITS_0, "stdout": "successfully resized.\n"}, 500
+        ),
+        "start, not running": ("start", False, "", EXITS_0, 500),
+        "stop, still running": ("stop", True, "", EXITS_0, 500),
+        "reboot, not running": ("reboot", True, "", {**EXITS_0, **STOPS}, 500),
+        "rollback, not running": ("rollback", True, "", {**EXITS_0, **STOPS, "works": True}, 500),
+    },
+)  # fmt: skip
+def test_a_failure_with_a_possible_effect_is_incomplete(
+    fail_change, kind, running, stderr, fault, status
+):
+    response = fail_change(kind, running, stderr, fault)
+    assert_error(response, status, "incomplete", details=Mentions(stderr, "pct "))
+
+
+@table(
+    "kind, running, stderr, fault, status",
+    {
+        "killed": ("set", True, "", {"exit_status": -signal.SIGKILL}, 500),
+        "storage timeout": (
+            "resize", False, "'storage-nas'-locked command timed out - aborting", {}, 500
+        ),
+        "task list": ("snapshot", True, TASK_LIST, {}, 500),
+        "task list, disk full": ("resize", True, f"{TASK_LIST} - No space left on device", {}, 409),
+        "systemctl timeout": (
+            "start", False, "command 'systemctl start x' failed: got timeout", {}, 500
+        ),
+        "monitor socket": (
+            "start", False, "problem with monitor socket, but continuing anyway", {}, 500
+        ),
+    },
+)  # fmt: skip
+def test_a_failure_whose_task_may_go_on_is_unknown(
+    fail_change, kind, running, stderr, fault, status
+):
+    response = fail_change(kind, running, stderr, fault)
+    assert_error(response, status, "unknown", details=Mentions(stderr, f"pct {kind} 104"))
+
+
+@pytest.mark.parametrize(
+    "kind, running, stderr, message",
+    [
+        ("start", False, "CT 104 already running", "Started VM 104"),
+        ("stop", True, "CT 104 not running", "Stopped VM 104"),
+        ("shutdown", True, "container did not stop", "Shut down VM 104"),
+    ],
+)
+def test_a_power_request_succeeds_if_the_state_is_reached_anyway(
+    fail_change, kind, running, stderr, message
+):
+    response = fail_change(kind, running, stderr, {"running": not running})
+    assert_success(response, message, {"warnings": [Mentions(stderr)]})
+
+
+BAD_PARAMETER = "400 Parameter verification failed.\n"
+USAGE = "pct snapshot <vmid> <snapname> [OPTIONS]\n"
+
+
+@table(
+    "command, stdout, stderr, error",
+    {
+        "after a wait": ("set", "", f"trying to acquire lock...\n{BACKUP_LOCK}\n", BACKUP_LOCK),
+        "last line": ("start", "lxc_setup: 1 x\n", "a\nstartup failed\n", "startup failed"),
+        "before a wait": ("rollback", "", "odd\ntrying to acquire lock...\n OK\n", "odd"),
+        "parameter": ("set", "", f"{BAD_PARAMETER}cores: too many\n{USAGE}", "cores: too many"),
+        "snapname": (
+            "snapshot", "", f"{BAD_PARAMETER}snapname: too long\n\n{USAGE}",
+            "snapshot_name: too long",
+        ),
+        "hostname": (
+            "clone", "", f"{BAD_PARAMETER}hostname: invalid\n{USAGE}", "new_vm_name: invalid"
+        ),
+        "reason of another program": (
+            "clone",
             "mount: /x: can't read superblock\n       dmesg(1) may have more\nmounting failed\n",
             "clone failed: command 'mount /dev/loop0 /x//' failed: exit code 32\n",
             "mount: /x: can't read superblock",
         ),
-    ]:
-        vm_id = add_with_snapshot(api)
-        api.fault(command, vm_id, exit=255, stdout=stdout, stderr=stderr)
-        reply = change(api, command, vm_id, **more)
-        assert error in reply.body["error"] and "OPTIONS" not in reply.body["error"], reply.body
-        assert stderr.split("\n")[0] in reply.body["details"]
+    },
+)  # fmt: skip
+def test_the_error_is_the_line_of_pct_that_gives_the_reason(api, command, stdout, stderr, error):
+    api.host.add(104, snapshots=["old"])
+    api.host.inject(command, 104, stdout=stdout, stderr=stderr)
+    body = change(api, command).body
+    assert (body["error"], body["details"]) == (error, Mentions(stdout.strip(), stderr.strip()))
 
 
-def test_pct_refuses_some_snapshot_names(api):
-    for name in ("a", "1a", "current", "a" * 41):
-        vm_id = api.host.add()
-        reply = change(api, "snapshot", vm_id, snapshot_name=name)
-        assert (reply.status, reply.body["outcome"]) == (400, "nothing_done"), reply.body
+def test_details_keep_only_the_end_of_a_long_output(api):
+    stderr = "vm 104 - a notice\n" * 1000 + BACKUP_LOCK
+    api.host.add(104)
+    api.host.inject("set", 104, stderr=stderr + "\n")
+    assert_error(change(api, "set"), 409, "nothing_done", error=BACKUP_LOCK, details=stderr[-4000:])
 
 
-def test_warnings_are_what_pct_says_beside_a_success(api):
-    """Each row: command, stdout, stderr, warnings."""
-    nesting = "Systemd 257 detected. You may need nesting."
-    warning = "Task finished with 1 warning(s)!\n"
-    locked = "trying to acquire lock...\n OK\n"
-    hook = "hookscript error for 1 on post-start: command 'x' failed: exit code 3"
-    for command, stdout, stderr, expected in [
-        ("start", f"WARN: {nesting}\n", warning, [nesting]),
-        ("set", "", locked, []),
-        ("set", "", f"{locked}old plugin, an upgrade is recommended\n", ["old plugin, an upgrade"]),
-        ("snapshot", "  WARNING: You have not turned on protection\n", "", []),
-        ("start", f"hook says no\n{hook}\nhook 1 says hello\n", "", [hook]),
-    ]:
-        vm_id = api.host.add()
-        api.fault(command, vm_id, exit=0, works=True, stdout=stdout, stderr=stderr)
-        reply = change(api, command, vm_id)
-        found = reply.body.get("data", {}).get("warnings", [])
-        assert reply.status == 200 and len(found) == len(expected), (command, reply.body)
-        assert all(each in text for each, text in zip(expected, found)), found
+NESTING = "WARN: Systemd 257 detected. You may need nesting."
+LOCK_WAIT = "trying to acquire lock...\n OK\n"
+OLD_PLUGIN = "old plugin, an upgrade is recommended"
+HOOK_ERROR = "hookscript error for 104 on post-start: command 'x' failed: exit code 3"
 
 
-def test_a_resize_counts_only_if_disk_and_file_system_grew(api):
-    """Each row: what pct does and prints, though it ends with 0; status and outcome."""
-    failed = "Failed to update the container's filesystem: command 'resize2fs' failed\n"
-    nothing = "The filesystem is already 9 blocks long.  Nothing to do!\n"
-    refused = "error resizing volume 'x':   Error during parsing of command line.\n"
-    for fault, status, outcome in [
-        ({"works": True, "stdout": failed}, 500, "incomplete"),
-        ({"works": True, "stdout": nothing}, 500, "incomplete"),
-        ({"stderr": refused}, 500, "nothing_done"),
-        ({"works": True, "stderr": "old plugin, an upgrade is recommended\n"}, 200, None),
-    ]:
-        vm_id = api.host.add()
-        api.fault("resize", vm_id, exit=0, **fault)
-        reply = change(api, "resize", vm_id)
-        assert (reply.status, reply.body.get("outcome")) == (status, outcome), (fault, reply.body)
+@table(
+    "command, stdout, stderr, warnings",
+    {
+        "WARN line": ("start", f"{NESTING}\n", "Task finished with 1 warning(s)!\n", [NESTING]),
+        "lock wait": ("set", "", LOCK_WAIT, []),
+        "stderr": ("set", "", f"{LOCK_WAIT}{OLD_PLUGIN}\n", [OLD_PLUGIN]),
+        "stderr of a resize": ("resize", "", f"{OLD_PLUGIN}\n", [OLD_PLUGIN]),
+        "LVM notice": ("snapshot", "  WARNING: You have not turned on protection\n", "", []),
+        "hook script": ("start", f"hook says no\n{HOOK_ERROR}\nhook says hi\n", "", [HOOK_ERROR]),
+    },
+)
+def test_which_output_of_a_successful_command_is_a_warning(api, command, stdout, stderr, warnings):
+    api.host.add(104)
+    api.host.inject(command, 104, exit_status=0, works=True, stdout=stdout, stderr=stderr)
+    assert_success(change(api, command), TEXT, {"warnings": warnings} if warnings else None)
 
 
-def test_a_disk_without_a_size_of_its_own_is_not_grown(api):
-    for rootfs in ("tank:subvol-1,size=0T", "tank:subvol-1"):
-        vm_id = api.host.add(rootfs=rootfs)
-        reply = change(api, "resize", vm_id)
-        assert (reply.status, reply.body["outcome"]) == (409, "nothing_done"), reply.body
-        assert api.calls(vm_id) == []
+@table(
+    "command, lock, running, state",
+    {
+        "delete snapshot": ("delsnapshot", "snapshot-delete", True, "VM 104 (runs|is running)"),
+        "rollback": ("rollback", "rollback", False, "VM 104 is stopped"),
+    },
+)
+def test_a_lock_that_a_change_leaves_comes_with_advice(api, command, lock, running, state):
+    api.host.add(104, running=True, snapshots=["old"])
+    api.host.inject(command, 104, stderr=IN_USE + "\n", lock=lock, running=running)
+    response = change(api, command)
+    details = Mentions(f"pct {command} 104 old", f"({lock})", "pct unlock 104")
+    assert_error(response, 409, "incomplete", error=IN_USE, details=details)
+    assert re.search(state, response.body["details"])
 
 
-def test_memory_is_not_set_below_what_is_in_use(start, tmp_path):
-    """Each row: MB of the container's cache of file names and of its swap in use, its memory and
-    swap, what is asked, status. It uses 500 MB, and 50 MB more in a tmpfs. The kernel gives back
-    its cache of file names when memory is short. The host has 100 MB of free swap.
-    """
-    sizes = "MemTotal 8000 MemFree 5 MemAvailable 6000 SwapTotal 900 SwapFree 100"
-    lines = (f"{name}:  {int(size) << 10} kB\n" for name, size in re.findall(r"(\w+) (\d+)", sizes))
-    (tmp_path / "meminfo").write_text("".join(lines))
-    daemon = start(limits={"MEMINFO": str(tmp_path / "meminfo")})
-    node = daemon.get("/resource/node/status?node_name=proxmox").body["data"]
-    assert facts(node, "memory_total memory_used memory_usage swap_used") == "8000 2000 25 800"
-    for names, swapped, had, asked, status in [
-        (0, 0, (2048, 0), {"memory": 549}, 409),
-        (0, 0, (2048, 0), {"memory": 550}, 200),
-        (0, 0, (500, 0), {"memory": 510}, 200),  # more is always allowed
-        (0, 0, (2048, 512), {"memory": 449}, 409),
-        (0, 0, (2048, 512), {"memory": 450}, 200),
-        (0, 0, (2048, 50), {"memory": 499}, 409),
-        (0, 0, (2048, 1024), {"memory": 549, "swap": 0}, 409),
-        (300, 0, (2048, 0), {"memory": 249}, 409),
-        (300, 0, (2048, 0), {"memory": 250}, 200),
-        (0, 400, (600, 512), {"memory": 600, "swap": 349}, 409),  # what is there must come back
-        (0, 400, (600, 512), {"memory": 600, "swap": 350}, 200),
-        (0, 400, (2048, 512), {"memory": 449}, 409),  # 400 MB there, and 100 more that are free
-        (0, 400, (2048, 512), {"memory": 450}, 200),
-    ]:
-        vm_id = daemon.host.add(running=True, memory=had[0], swap=had[1])
-        cgroup = f"{daemon.host.cgroup}/lxc/{vm_id}/memory"
-        write(f"{cgroup}.stat", f"{CGROUP['memory.stat']}slab_reclaimable {names << 20}\n")
-        write(f"{cgroup}.swap.current", f"{swapped << 20}\n")
-        reply = daemon.post("/scale/ram", vm_id=vm_id, **asked)
-        assert reply.status == status, (names, swapped, had, asked, reply.body)
-        if status == 409:
-            assert reply.body["outcome"] == "nothing_done" and daemon.calls(vm_id) == []
-            assert {str(asked["memory"]), str(550 - names)} < {*reply.body["error"].split()}
-    os.unlink(f"{cgroup}.current")
-    assert change(daemon, "memory", vm_id, memory=200).status == 409, "what it uses is not known"
-    assert change(daemon, "memory", vm_id, memory=4096).status == 200
+def test_nobody_is_advised_to_remove_a_lock_that_was_there_before(api):
+    api.host.add(104, lock="backup")
+    assert_error(change(api, "set"), 409, "nothing_done", error=BACKUP_LOCK, details=BACKUP_LOCK)
+    api.host.inject("set", 104, exit_status=-signal.SIGKILL)
+    response = change(api, "set")
+    assert_error(response, 500, "unknown", details=Mentions("backup"))
+    assert "pct unlock" not in json.dumps(response.body)
 
 
-def test_a_lock_that_stays_is_reported_with_its_remedy(api):
-    storage = "lvremove snapshot 'pve/x' error:   Logical volume pve/x in use.\n"
-    for command, fault, state in [
-        ("delsnapshot", {"lock": "snapshot-delete"}, "runs"),
-        ("rollback", {"lock": "rollback", "runs": False}, "is stopped"),
-    ]:
-        vm_id = add_with_snapshot(api, running=True)
-        api.fault(command, vm_id, exit=255, stderr=storage, **fault)
-        reply = change(api, command, vm_id)
-        assert (reply.status, reply.body["outcome"]) == (409, "incomplete"), reply.body
-        for text in (f"pct {command} {vm_id} old", f"VM {vm_id} {state}", f"pct unlock {vm_id}"):
-            assert text in reply.body["details"]
+def test_a_command_that_cannot_be_started_has_done_nothing(api):
+    api.host.add(104)
+    (api.host.directory / "bin/pct").chmod(0o644)
+    assert_error(change(api, "set"), 503, "nothing_done", error=Mentions("pct"))
 
 
-def test_a_lock_that_was_there_may_belong_to_a_task(api):
-    vm_id = api.host.add(lock="backup")
-    reply = change(api, "set", vm_id)
-    assert (reply.status, reply.body["outcome"]) == (409, "nothing_done")
-    assert "backup" in reply.body["error"]
-    api.fault("set", vm_id, exit=-9)
-    assert "pct unlock" not in json.dumps([reply.body, change(api, "set", vm_id).body])
+def test_an_exception_in_a_request_is_an_internal_error(start):
+    api = start(broken={"authenticate": "raise"})
+    assert_error(api.get("/routes"), 500)
+    response = change(api, "set")
+    assert_error(response, 500, "unknown")
+    assert "injected" not in response.body["error"]
+    api.wait_for_log("ZeroDivisionError: injected by a test", "error_log")
+    assert api.get("/").status == 200
 
 
-def test_what_a_failed_clone_leaves(api):
-    full = "clone failed: not enough free space (1 < 2)\n"
-    vm_id = api.host.add(running=True)
-    api.fault("clone", vm_id, exit=255, stderr=full)
-    reply = change(api, "clone", vm_id)
-    assert reply.status == 409 and list(api.host.sections(vm_id)) == [""], reply.body
-
-    api.fault("clone", vm_id)
-    api.fault("delsnapshot", vm_id, exit=255, stderr="snapshot is busy\n")
-    reply = change(api, "clone", vm_id)
-    (name,) = set(api.host.sections(vm_id)) - {""}
-    assert reply.status == 200
-    assert f"pct delsnapshot {vm_id} {name}" in " ".join(reply.body["data"]["warnings"])
-    vm_id = api.host.add()
-    api.fault("clone", vm_id, exit=255, works=True, stderr="can't lock file '/run/lock/lxc/x'\n")
-    assert change(api, "clone", vm_id).body["outcome"] == "incomplete", "it is locked once more"
-    vm_id = api.host.add()
-    bad = "400 Parameter verification failed.\nnet0: is odd\n"
-    api.fault("set", vm_id + 1000, exit=2, stderr=bad)
-    reply = change(api, "clone", vm_id, ip="dhcp")
-    assert (reply.body["outcome"], reply.body["data"]["vm_id"]) == ("incomplete", vm_id + 1000)
-    vm_id = api.host.add(running=True)
-    api.fault("snapshot", vm_id, exit=255, stderr="lvcreate: got timeout\n")
-    reply = change(api, "clone", vm_id)
-    assert reply.body["outcome"] == "unknown" and "pct delsnapshot" not in reply.body["details"]
+def test_an_exception_in_a_change_is_an_internal_error_and_frees_the_container(start):
+    api = start(broken={"refuse_to_kill": "raise"})
+    api.host.add(104)
+    assert_error(change(api, "memory"), 500, "unknown")
+    api.wait_for_log("ZeroDivisionError: injected by a test", "error_log")
+    assert change(api, "set").status == 200
 
 
-def test_a_clone_whose_storage_filled_up_is_an_error(api):
-    vm_id = api.host.add()
-    stdout = "WARNING: /etc not present in CT, is the rootfs mounted?\n"
-    api.fault("clone", vm_id, exit=0, works=True, stdout=stdout)
-    reply = change(api, "clone", vm_id)
-    assert (reply.status, reply.body["outcome"]) == (500, "incomplete"), reply.body
-    assert reply.body["data"] == {"vm_id": vm_id + 1000, "started": False}
-    assert not api.host.running(vm_id + 1000)
+# Proxmox HA
+
+HA_STOP = "ha-manager crm-command stop ct:104 0"
+HA_START = "ha-manager set ct:104 --state started"
 
 
-@beside_the_others
-def test_a_clone_needs_room_in_its_thin_pools(start):
-    """Each row: node, parameters, GB free in pve/data and other/more before the clone, and after
-    it, status, outcome. The pools have 100 GB, and the source uses 5 of 8 GB there.
-    """
-    daemon, now = start(nodes=("pve1", "pve2")), int(time.time())
-    host, moved = daemon.host, {"storage": "second"}
-
-    def leave(node, *free):
-        for pool, size in zip(("pve/data", "other/more"), free):
-            host.fill(pool, 100 - size, node)
-
-    for node, parameters, before, after, status, outcome in [
-        ("pve1", {}, (4, 90), None, 409, "nothing_done"),
-        ("pve2", {}, (4, 90), None, 409, "nothing_done"),
-        ("pve1", moved, (90, 4), None, 409, "nothing_done"),
-        ("pve1", moved, (4, 90), (4, 85), 200, None),
-        ("pve1", {}, (6, 90), (1, 90), 200, None),
-        ("pve1", {}, (6, 90), (0, 90), 500, "incomplete"),
-        ("pve2", {}, (6, 90), (0, 90), 500, "incomplete"),
-        ("pve1", {}, (90, 6), (85, 0), 500, "incomplete"),  # mp0 is there
-        ("pve1", moved, (6, 90), (0, 85), 200, None),  # somebody else has filled that one
-    ]:
-        disks = {"mp0": "second:v,mp=/srv,size=1G"} if after == (85, 0) else {}
-        vm_id = host.add(node=node, running=True, **disks)
-        use = (2, 0.25, 2 << 30, 1 << 30, 8 << 30, 5 << 30, 0, 0, 0, 0)
-        broadcast(host, (vm_id, 600, "ct", "running", 0, now, *use))
-        leave("pve1", 90, 90)  # what other nodes have does not matter
-        leave("pve2", 90, 90)
-        leave(node, *before)
-        with ThreadPoolExecutor(1) as pool, daemon.held("clone", vm_id) as begun:
-            reply = pool.submit(change, daemon, "clone", vm_id, **parameters)
-            if after:
-                begun()
-                leave(node, *after)
-        reply = reply.result()
-        found = reply.status, reply.body.get("outcome")
-        assert found == (status, outcome), (node, parameters, before, after, reply.body)
-        assert bool(daemon.calls(vm_id)) == bool(after), "it is refused before it begins"
-    host.fill("pve/data", 99.99)
-    template = host.add(template=1)
-    assert change(daemon, "clone", template).status == 200, "a linked clone needs no room"
-    broadcast(host, (vm_id, 600, "ct", "running", 0, now, *use))
-    metric = f'container_disk_usage_bytes{{container_id="{vm_id}"}} {5 << 30}\n'
-    assert metric in daemon.get("/metrics").body
+@table(
+    "container, kind, commands, running",
+    {
+        "start while HA is stopping it": (
+            {"ha": ("stopped", "request_stop"), "running": True}, "start", [HA_START], True
+        ),
+        "stop before HA restarts it": ({"ha": "started"}, "stop", [HA_STOP], False),
+        "stop while mounted": ({**RUNNING_UNDER_HA, "lock": "mounted"}, "stop", [HA_STOP], False),
+        "stop while ignored": (
+            {"ha": ("ignored", ""), "running": True}, "stop", ["pct stop 104"], False
+        ),
+        "rollback while stopped": ({"ha": "stopped"}, "rollback", ["pct rollback 104 old"], False),
+        "rollback before HA restarts it": (
+            {"ha": "started"}, "rollback", [HA_STOP, "pct rollback 104 old", HA_START], True
+        ),
+    },
+)  # fmt: skip
+def test_a_change_under_ha_takes_has_plans_into_account(api, container, kind, commands, running):
+    api.host.add(104, snapshots=["old"], **container)
+    assert_success(change(api, kind), TEXT)
+    assert (api.host.changes(), api.host.is_running(104)) == (commands, running)
 
 
-def test_a_start_that_fails_after_a_clone_is_incomplete(api):
-    for text, status in [("startup for container '1' failed", 500), ("CT is locked (backup)", 409)]:
-        vm_id = api.host.add()
-        api.fault("start", vm_id + 1000, exit=255, stderr=f"{text}\n")
-        reply = change(api, "clone", vm_id)
-        assert (reply.status, reply.body["outcome"]) == (status, "incomplete"), reply.body
-        assert f"pct clone {vm_id} {vm_id + 1000}" in reply.body["details"]
-        assert reply.body["data"] == {"vm_id": vm_id + 1000, "started": False}
-    wait_until(lambda: re.search(f"={vm_id + 1000}.*: incomplete", api.log("error_log")))
+def test_a_state_that_ha_has_reached_needs_no_command(api):
+    api.host.add(104, **RUNNING_UNDER_HA)
+    assert_success(change(api, "start"), "Started VM 104", {"warnings": [TEXT]})
+    assert api.host.changes() == []
 
 
-# The order of changes, and clients that leave
+@table(
+    "container, kind, status, fact",
+    {
+        "frozen": ({"ha": ("started", "freeze"), "running": True}, "stop", 503, "freeze"),
+        "migrating": ({"ha": ("started", "migrate"), "running": True}, "stop", 503, "migrate"),
+        "in error": ({"ha": ("started", "error"), "running": True}, "stop", 409, "error"),
+        "stop in a backup": ({**RUNNING_UNDER_HA, "lock": "backup"}, "stop", 409, "backup"),
+        "rollback in a backup": ({**RUNNING_UNDER_HA, "lock": "backup"}, "rollback", 409, "backup"),
+        "start in a backup": ({"ha": "stopped", "lock": "backup"}, "start", 409, "backup"),
+        "shutdown, mounted": ({**RUNNING_UNDER_HA, "lock": "mounted"}, "shutdown", 409, "mounted"),
+        "rollback, mounted": ({**RUNNING_UNDER_HA, "lock": "mounted"}, "rollback", 409, "mounted"),
+        "missing snapshot": ({**RUNNING_UNDER_HA, "snapshots": []}, "rollback", 404, "old"),
+    },
+)
+def test_a_request_that_cannot_succeed_never_reaches_ha(api, container, kind, status, fact):
+    api.host.add(104, **{"snapshots": ["old"], **container})
+    assert_error(change(api, kind), status, "nothing_done", error=Mentions(fact))
+    assert (api.host.changes(), api.host.is_running(104)) == ([], "running" in container)
 
 
-def operations(api, vm_id):
-    return api.get(f"/operations?vm_id={vm_id}").body["data"]
+def test_ha_restarts_the_container_after_a_refused_rollback(api):
+    api.host.add(104, snapshots=["old"], **RUNNING_UNDER_HA)
+    api.host.inject("rollback", 104, stderr="unable to rollback, it is protected\n")
+    assert_error(change(api, "rollback"), 409, "incomplete", details=TEXT)
+    assert api.host.changes() == [HA_STOP, "pct rollback 104 old --start 1", HA_START]
+    assert api.host.is_running(104)
 
 
-def in_state(api, vm_id, *states):
-    """Wait until the container's operations, newest first, are in these states."""
-    return wait_until(
-        lambda: [row["state"] for row in operations(api, vm_id)] == list(states)
-    ) and operations(api, vm_id)
+def test_ha_is_not_asked_to_start_a_container_that_a_rollback_left_locked(api):
+    api.host.add(104, snapshots=["old"], **RUNNING_UNDER_HA)
+    api.host.inject("rollback", 104, stderr=IN_USE + "\n", lock="rollback", running=False)
+    details = Mentions("pct unlock 104", HA_START)
+    assert_error(change(api, "rollback"), 409, "incomplete", details=details)
+    assert api.host.changes() == [HA_STOP, "pct rollback 104 old --start 1"]
+    assert not api.host.is_running(104)
 
 
-def test_changes_of_a_container_run_in_the_order_in_which_they_came(api):
-    vm_id, other = api.host.add(), api.host.add()
-    with ThreadPoolExecutor(5) as pool:
-        with api.held("set", vm_id) as begun:
-            replies = [pool.submit(api.post, "/scale/cores", vm_id=vm_id, cores=1)]
-            begun()
-            for cores in (2, 3, 4):
-                replies.append(pool.submit(api.post, "/scale/cores", vm_id=vm_id, cores=cores))
-                in_state(api, vm_id, *["waiting"] * (cores - 1), "running")
-            assert api.post("/scale/cores", vm_id=other, cores=4).status == 200, "others go on"
-        assert [reply.result().status for reply in replies] == [200] * 4
-    assert [call.split()[-1][-1] for call in api.calls(vm_id)] == ["1", "2", "3", "4"]
-    row = operations(api, vm_id)[0]
-    assert row["parameters"] == {"vm_id": vm_id, "cores": 4} and row["endpoint"] == "/scale/cores"
-    assert (row["status"], row["outcome"], row["error"]) == (200, None, None)
-    assert row["requested"] <= row["began"] <= row["ended"] and "127.0.0.1" in row["client"]
-    found = api.get(f"/operations?id={row['id']}").body
-    assert found == {"status": "success", "message": "Found 1 operations", "data": [row]}
-
-    with ThreadPoolExecutor(2) as pool:
-        with api.held("clone", vm_id) as begun:
-            replies = [pool.submit(change, api, "clone", vm_id)]
-            begun()
-            replies.append(pool.submit(change, api, "set", vm_id + 1000))
-            in_state(api, vm_id + 1000, "waiting", "running")
-        assert [reply.result().status for reply in replies] == [200] * 2, "the clone counts, too"
+def test_a_service_with_a_longer_id_is_another_container(api):
+    api.host.add(104, running=True)
+    api.host.add(1040, **RUNNING_UNDER_HA)
+    assert_success(change(api, "stop"), "Stopped VM 104")
+    assert api.host.changes() == ["pct stop 104"]
 
 
-def send(sock, path, *headers, **body):
-    """Send a POST and do not wait for its answer."""
-    text = json.dumps(body).encode()
-    headers = ["Content-Type: application/json", f"Content-Length: {len(text)}", *headers]
-    sock.sendall(framed(f"POST {path} HTTP/1.1", *headers, body=text))
+def test_disarmed_ha_is_bypassed(api):
+    api.host.add(104, **RUNNING_UNDER_HA)
+    api.host.disarm_ha()
+    assert_success(change(api, "stop"), "Stopped VM 104")
+    assert api.host.changes() == ["pct stop 104"]
 
 
-def test_a_change_whose_client_left_is_begun_only_if_it_was_asked_to(api):
-    vm_id = api.host.add()
-    with api.held("set", vm_id) as begun:
+def test_waiting_for_ha_does_not_count_as_a_command(start):
+    api = start(proxmox={"max_commands": 1}, constants={"SLOW_SECONDS": 600})
+    api.host.add(104, **RUNNING_UNDER_HA)
+    api.host.add(105)
+    with api.host.hold("ha", 104):
+        stop = api.background(change, api, "stop")
+        api.host.wait_until_held("ha", 104)
+        assert change(api, "set", 105).status == 200
+        assert not stop.done()
+    assert_success(stop.result(), "Stopped VM 104")
+    assert api.host.changes() == [HA_STOP, "pct set 105 --cores 1"]
+
+
+def test_the_outcome_is_unknown_if_ha_does_not_act_in_time(start):
+    api = start(constants={"HA_SECONDS": 1.5})
+    api.host.add(104, **RUNNING_UNDER_HA)
+    started = time.monotonic()
+    with api.host.hold("ha", 104):
+        response = change(api, "stop")
+    assert time.monotonic() - started >= 1.5
+    assert_error(response, 500, "unknown", error=Mentions("HA", 104), details=Mentions(HA_STOP))
+    assert api.host.changes() == [HA_STOP], "HA gets the request only once"
+
+
+@table("command, running", {"start": ("start", False), "stop": ("stop", True)})
+def test_a_request_that_pct_passes_to_ha_is_awaited(start_shared, command, running):
+    api = start_shared(constants={"STATE_SECONDS": 0})
+    vm_id = 104 if running else 105  # /operations is shared between the rows
+    api.host.add(vm_id, running=running)
+    stdout = f"Requesting HA {command} for CT {vm_id}\n"
+    api.host.inject(command, vm_id, exit_status=0, stdout=stdout)
+    first = api.background(change, api, command, vm_id)
+    api.wait_for_log(f"pct {command} {vm_id}")
+    second = api.background(change, api, command, vm_id)
+    wait_for_states(api, ["waiting", "running"], vm_id)
+    api.host.set_running(vm_id, not running)
+    assert (first.result().status, second.result().status) == (200, 200)
+    assert api.host.changes() == [f"pct {command} {vm_id}"], "the second request finds it done"
+
+
+# The queue of operations
+
+
+def set_cores_in_order(api, values):
+    """Queue a change for each value behind a held one, and return the Futures."""
+    requests = []
+    for cores in values:
+        requests.append(api.background(change, api, "set", cores=cores))
+        wait_for_states(api, ["waiting"] * (len(requests) - 1) + ["running"])
+    return requests
+
+
+def test_changes_of_one_container_run_in_order_while_others_proceed(api):
+    api.host.add_many([104, 105])
+    with api.host.hold("set", 104):
+        requests = set_cores_in_order(api, [1, 2, 3, 4])
+        api.host.wait_until_held("set", 104)
+        assert change(api, "set", 105).status == 200
+        gauges = metrics(api)
+        assert (gauges["api_commands_in_progress"], gauges["api_commands_waiting"]) == (1, 3)
+    assert [request.result().status for request in requests] == [200, 200, 200, 200]
+    assert api.host.changes() == [
+        "pct set 104 --cores 1",
+        "pct set 105 --cores 1",
+        "pct set 104 --cores 2",
+        "pct set 104 --cores 3",
+        "pct set 104 --cores 4",
+    ]
+
+
+def test_a_change_of_a_clone_waits_until_the_clone_is_finished(api):
+    api.host.add(104)
+    with api.host.hold("clone", 104):
+        clone = api.background(change, api, "clone")
+        api.host.wait_until_held("clone", 104)
+        resize = api.background(change, api, "resize", 105)
+        wait_for_states(api, ["waiting", "running"], 105)
+    assert_success(clone.result(), CLONED, STARTED_CLONE)
+    assert_success(resize.result(), "Storage increased by 5 GB for VM 105")
+
+
+def test_operations_show_each_state(api):
+    api.host.add_many([104, 105])
+    api.host.inject("resize", 104, stderr=BACKUP_LOCK + "\n")
+    api.host.inject("set", 104, exit_status=0, works=True, stderr=OLD_PLUGIN + "\n")
+    assert change(api, "set", 105).status == 200
+    with api.host.hold("set", 104):
+        first = change(api, "set", headers=ASYNC)
+        second = change(api, "resize", headers=ASYNC)
+        waiting, running = wait_for_states(api, ["waiting", "running"])
+    failed, done = wait_for_states(api, ["failed", "done"])
+
+    common = {
+        "client": Mentions("127.0.0.1", fingerprint(KEY)),
+        "outcome": None,
+        "requested": TIMESTAMP,
+        "began": None,
+        "ended": None,
+        "status": None,
+        "error": None,
+        "details": None,
+        "warnings": [],
+    }
+    cores = {
+        **common,
+        "id": first.body["operation"],
+        "endpoint": "/scale/cores",
+        "parameters": {"vm_id": 104, "cores": 1},
+    }
+    resize = {
+        **common,
+        "id": second.body["operation"],
+        "endpoint": "/scale/storage/increase",
+        "parameters": {"vm_id": 104, "disk_size": 5},
+    }
+    ended = {"began": TIMESTAMP, "ended": TIMESTAMP}
+    refusal = {"status": 409, "error": BACKUP_LOCK, "details": BACKUP_LOCK}
+    assert waiting == {**resize, "state": "waiting"}
+    assert running == {**cores, "state": "running", "outcome": "running", "began": TIMESTAMP}
+    assert done == {**cores, **ended, "state": "done", "status": 200, "warnings": [OLD_PLUGIN]}
+    assert failed == {**resize, **ended, **refusal, "state": "failed", "outcome": "nothing_done"}
+    now = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime())
+    earlier = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(time.time() - 600))
+    assert earlier <= done["requested"] <= done["began"] <= done["ended"] <= now
+    assert_success(api.get(f"/operations?id={done['id']}"), "Found 1 operations", [done])
+    assert_success(api.get("/operations"), "Found 3 operations", [failed, done, ANY])
+
+
+def test_only_the_newest_operations_are_remembered(start):
+    api = start(constants={"MAX_OPERATIONS": 3})
+    api.host.add(104)
+    for cores, remembered in [(1, [1]), (2, [2, 1]), (3, [3, 2, 1]), (4, [4, 3, 2])]:
+        assert change(api, "set", cores=cores).status == 200
+        assert [row["parameters"]["cores"] for row in operations(api)] == remembered
+
+
+def test_an_asynchronous_request_is_accepted_with_a_location(api):
+    api.host.add(104)
+    with api.host.hold("set", 104):
+        response = change(api, "set", headers=ASYNC)
+    expected = {"status": "accepted", "message": TEXT, "operation": OPERATION_ID}
+    assert (response.status, response.body) == (202, expected)
+    assert response.headers["Location"] == f"/operations?id={response.body['operation']}"
+    assert response.headers["Preference-Applied"] == "respond-async"
+    wait_for_states(api, ["done"])
+    assert api.host.changes() == ["pct set 104 --cores 1"]
+
+
+def test_an_asynchronous_request_is_validated_first(api):
+    assert_error(api.post("/scale/cores", {}, headers=ASYNC), 400, "nothing_done")
+
+
+def test_a_running_change_goes_on_if_its_client_disconnects(api):
+    api.host.add(104)
+    with api.host.hold("set", 104), api.connect() as sock:
+        api.send(sock, "POST", "/scale/cores", BODY)
+        api.host.wait_until_held("set", 104)
+        sock.shutdown(socket.SHUT_WR)
+        assert_error(read_response(sock), 504, "running", operation=OPERATION_ID)
+    wait_for_states(api, ["done"])
+    assert api.host.config(104)["cores"] == "1"
+
+
+def test_a_queued_change_is_cancelled_if_its_client_disconnects(api):
+    api.host.add(104)
+    with api.host.hold("set", 104):
+        assert change(api, "set", cores=1, headers=ASYNC).status == 202
         with api.connect() as sock:
-            send(sock, "/scale/cores", vm_id=vm_id, cores=1)
-            begun()
-            sock.shutdown(socket.SHUT_WR)
-            assert b'"outcome": "running"' in sock.recv(65536)
+            api.send(sock, "POST", "/scale/cores", {"vm_id": 104, "cores": 2})
+            wait_for_states(api, ["waiting", "running"])
+        assert change(api, "set", cores=3, headers=ASYNC).status == 202
+    _, cancelled, _ = wait_for_states(api, ["done", "failed", "done"])
+    assert (cancelled["status"], cancelled["outcome"]) == (503, "nothing_done")
+    assert api.host.changes() == ["pct set 104 --cores 1", "pct set 104 --cores 3"]
+    series = 'scaling_failures_total{container_id="104",resource="cpu",reason="unavailable"}'
+    assert samples_of(api, "scaling_failures_total") == {series: 1}
+
+
+IDEMPOTENT = {"Idempotency-Key": "request 1"}
+
+
+def test_requests_with_one_idempotency_key_run_once(api):
+    api.host.add(104)
+    with api.host.hold("resize", 104):
+        requests = [api.background(change, api, "resize", headers=IDEMPOTENT) for _ in range(2)]
+        wait_until(lambda: metrics(api)["api_requests_in_progress"] == 3)
+    for request in requests:
+        assert_success(request.result(), GROWN)
+    assert_success(change(api, "resize", headers=IDEMPOTENT), GROWN)
+    assert api.host.changes() == ["pct resize 104 rootfs +5G"]
+
+
+@table(
+    "first, second, parameters",
+    {"other parameters": ("set", "set", {"cores": 2}), "other path": ("start", "stop", {})},
+)
+def test_an_idempotency_key_belongs_to_one_request(start, first, second, parameters):
+    api = start()
+    api.host.add(104)
+    assert change(api, first, headers=IDEMPOTENT).status == 200
+    response = change(api, second, headers=IDEMPOTENT, **parameters)
+    assert_error(response, 409, "nothing_done", error=Mentions("Idempotency-Key"))
+    assert len(api.host.changes()) == 1
+
+
+@table(
+    "fault, first_status, second_status, commands",
+    {
+        "nothing done": ({"stderr": BACKUP_LOCK + "\n"}, 409, 200, 2),
+        "unknown": ({"exit_status": -signal.SIGKILL}, 500, 500, 1),
+    },
+)
+def test_a_failed_request_is_repeated_only_if_nothing_was_done(
+    start, fault, first_status, second_status, commands
+):
+    api = start()
+    api.host.add(104)
+    api.host.inject("set", 104, **fault)
+    assert change(api, "set", headers=IDEMPOTENT).status == first_status
+    api.host.clear_fault("set", 104)
+    assert change(api, "set", headers=IDEMPOTENT).status == second_status
+    assert api.host.changes() == ["pct set 104 --cores 1"] * commands
+
+
+def test_each_api_key_has_its_own_idempotency_keys(start):
+    api = start(authentication={"api_keys": [OTHER_KEY]})
+    api.host.add(104)
+    for key in (KEY, OTHER_KEY, OTHER_KEY):
+        assert change(api, "set", key=key, headers=IDEMPOTENT).status == 200
+    assert api.host.changes() == ["pct set 104 --cores 1"] * 2
+
+
+def test_an_asynchronous_change_survives_a_repetition_that_disconnects(api):
+    api.host.add(104)
+    with api.host.hold("set", 104):
+        assert change(api, "set", cores=3, headers=ASYNC).status == 202
+        assert change(api, "set", headers={**ASYNC, **IDEMPOTENT}).status == 202
         with api.connect() as sock:
-            send(sock, "/scale/cores", vm_id=vm_id, cores=2)
-            in_state(api, vm_id, "waiting", "running")
-        body = {"vm_id": vm_id, "cores": 3}
-        reply = api.ask("POST", "/scale/cores", body, Prefer="respond-async")
-        assert (reply.status, reply.body["status"]) == (202, "accepted")
-        assert reply.headers["Location"] == f"/operations?id={reply.body['operation']}"
-        time.sleep(1)  # the daemon need not notice at once who left
-    row, left, _ = in_state(api, vm_id, "done", "failed", "done")
-    assert row["id"] == reply.body["operation"] and left["outcome"] == "nothing_done"
-    assert [call.split()[-1][-1] for call in api.calls(vm_id)] == ["1", "3"]
-    assert api.ask("POST", "/scale/cores", {}, Prefer="respond-async").status == 400
-    gave_up = f'failures_total{{container_id="{vm_id}",resource="cpu",reason="unavailable"}} 1\n'
-    assert gave_up in api.get("/metrics").body
+            api.send(sock, "POST", "/scale/cores", BODY, headers=IDEMPOTENT)
+            wait_until(lambda: metrics(api)["api_requests_in_progress"] == 2)
+    wait_for_states(api, ["done", "done"])
+    assert api.host.changes() == ["pct set 104 --cores 3", "pct set 104 --cores 1"]
 
 
-def test_a_change_that_is_safe_to_repeat(api):
-    vm_id = api.host.add()
-
-    def ask(cores, key="a", **wish):
-        body = {"vm_id": vm_id, "cores": cores}
-        reply = api.ask("POST", "/scale/cores", body, Idempotency_Key=f"{key} {vm_id}", **wish)
-        return reply.status, reply.body.get("outcome")
-
-    with ThreadPoolExecutor(2) as pool:
-        with api.held("set", vm_id) as begun:
-            replies = [pool.submit(ask, 1), pool.submit(ask, 1)]
-            begun()
-        assert [reply.result() for reply in replies] == [(200, None)] * 2
-    assert ask(1) == (200, None) and ask(2) == (409, "nothing_done")
-    for path, status in [("/power/start", 200), ("/power/stop", 409)]:
-        headers = {"Idempotency-Key": f"c {vm_id}"}
-        assert api.ask("POST", path, {"vm_id": vm_id}, **headers).status == status
-    assert len(api.calls(vm_id)) == 2
-    api.fault("set", vm_id, exit=255, stderr="CT is locked (backup)\n")
-    assert ask(1, "b") == (409, "nothing_done")
-    api.fault("set", vm_id)
-    assert ask(1, "b") == (200, None), "what was not done begins again"
-    with ThreadPoolExecutor(1) as pool, api.held("set", vm_id):
-        pool.submit(ask, 3, "d")
-        wait_until(lambda: operations(api, vm_id)[0]["parameters"]["cores"] == 3)
-        assert ask(2, "e", Prefer="respond-async") == (202, None)
-        with api.connect() as sock:  # somebody repeats this, and leaves
-            send(sock, "/scale/cores", f"Idempotency-Key: e {vm_id}", vm_id=vm_id, cores=2)
-            time.sleep(0.5)
-    wait_until(lambda: api.host.conf(vm_id)["cores"] == "2")
-
-
-@beside_the_others
-def test_settings_count_when_a_change_begins(start):
-    daemon = start()
-    vm_id = daemon.host.add()
-    with daemon.held("set", vm_id) as begun:
-        for method, path, body in (CHANGES["set"], CHANGES["destroy"]):
-            reply = daemon.ask(method, path, {"vm_id": vm_id, **body}, Prefer="respond-async")
-            assert reply.status == 202
-            begun()  # the first of the two
-        text = daemon.settings.read_text()
-        daemon.settings.write_text(f"{text}containers:\n  protected: [{vm_id}]\n")
-        daemon.process.send_signal(signal.SIGHUP)
-        wait_until(lambda: "reloaded" in daemon.log())
-    deletion, _ = in_state(daemon, vm_id, "failed", "done")
+def test_restrictions_are_checked_again_when_a_change_begins(api):
+    api.host.add(104)
+    with api.host.hold("set", 104):
+        assert change(api, "set", headers=ASYNC).status == 202
+        api.host.wait_until_held("set", 104)
+        assert change(api, "destroy", headers=ASYNC).status == 202
+        api.write_config(containers={"protected": [104]}, authentication={"api_keys": [OTHER_KEY]})
+        api.reload()
+        wait_until(lambda: api.get("/routes", key=OTHER_KEY).status == 200)
+    deletion, _ = wait_for_states(api, ["failed", "done"])
     assert (deletion["status"], deletion["outcome"]) == (403, "nothing_done")
-    assert daemon.host.path(vm_id).exists()
+    assert api.host.exists(104)
 
 
-def test_only_so_many_changes_wait_for_a_container(start):
-    daemon = start(limits={"MAX_CHANGES": 100})
-    vm_id = daemon.host.add()
-    body = {"vm_id": vm_id, "cores": 3}
-    with daemon.held("set", vm_id):
-        wish = {"Prefer": "respond-async"}
-        replies = [daemon.ask("POST", "/scale/cores", body, **wish) for _ in range(101)]
-        assert [reply.status for reply in replies] == [202] * 100 + [503]
-        assert replies[-1].body["outcome"] == "nothing_done"
-        assert change(daemon, "set", daemon.host.add()).status == 200
+def test_a_container_has_at_most_100_unfinished_operations(api):
+    api.host.add_many([104, 105])
+    with api.host.hold("set", 104):
+        assert [change(api, "set", headers=ASYNC).status for _ in range(100)] == [202] * 100
+        assert_error(change(api, "set", headers=ASYNC), 503, "nothing_done")
+        assert change(api, "set", 105).status == 200
+        api.stop(signal.SIGKILL)
 
 
-@beside_the_others
-def test_a_change_that_takes_too_long_goes_on(start):
-    daemon = start(proxmox={"change_timeout_seconds": 1})
-    vm_id = daemon.host.add()
-    with daemon.held("set", vm_id):
-        reply = change(daemon, "set", vm_id)
-        assert (reply.status, reply.body["outcome"]) == (504, "running")
-        assert operations(daemon, vm_id)[0]["id"] == reply.body["operation"]
-    (row,) = in_state(daemon, vm_id, "done")
-    assert (row["status"], daemon.host.conf(vm_id)["cores"]) == (200, "1")
-
-    running = daemon.host.add(running=True)
-    with ThreadPoolExecutor(1) as pool, daemon.held("shutdown", running) as begun:
-        reply = pool.submit(daemon.post, "/power/shutdown", vm_id=running)
-        begun()
-        time.sleep(1.5)  # a shutdown has its own 60 s in addition
-    assert reply.result().status == 200
+def test_the_number_of_asynchronous_operations_is_limited(start):
+    api = start(constants={"MAX_OPERATIONS": 2})
+    api.host.add_many([104, 105])
+    with api.host.hold("set", 104):
+        assert [change(api, "set", headers=ASYNC).status for _ in range(2)] == [202, 202]
+        assert_error(change(api, "set", 105, headers=ASYNC), 503, "nothing_done")
+        assert change(api, "set", 105).status == 200, "a client that waits is still served"
+        assert [row["state"] for row in operations(api)] == ["waiting", "running"]
 
 
-def test_a_stop_lets_a_change_end_and_begins_no_other(start):
-    daemon = start()
-    vm_id = daemon.host.add()
-    with ThreadPoolExecutor(2) as pool:
-        with daemon.held("set", vm_id) as begun:
-            first = pool.submit(change, daemon, "set", vm_id)
-            begun()
-            second = pool.submit(change, daemon, "resize", vm_id)
-            in_state(daemon, vm_id, "waiting", "running")
-            daemon.process.terminate()
-            second = second.result()
-            assert (second.status, second.body["outcome"]) == (503, "nothing_done")
-        assert first.result().status == 200
-    assert daemon.stop() == 0
-    assert len(daemon.calls(vm_id)) == 1
-    assert "Traceback" not in daemon.log("error_log")
+@table(
+    "constant, states",
+    {
+        "synchronous": ("TURN_SECONDS", ["failed", "waiting", "running"]),
+        "asynchronous": ("QUEUE_SECONDS", ["waiting", "failed", "running"]),
+    },
+)
+def test_a_change_waits_for_its_turn_only_so_long(start, constant, states):
+    api = start(constants={constant: 0})
+    api.host.add(104)
+    with api.host.hold("snapshot", 104):
+        assert change(api, "snapshot", headers=ASYNC).status == 202
+        api.host.wait_until_held("snapshot", 104)
+        change(api, "set", headers=ASYNC)
+        api.background(change, api, "set")
+        failed = wait_for_states(api, states)[states.index("failed")]
+    assert (failed["status"], failed["outcome"]) == (409, "nothing_done")
+    assert failed["error"] == Mentions("/snapshot/create"), "it names the running change"
 
 
-def test_a_change_outlives_a_daemon_that_is_killed(start):
-    daemon = start()
-    vm_id = daemon.host.add()
-    with daemon.held("clone", vm_id) as begun:
-        with daemon.connect() as sock:
-            send(sock, "/clone/create", vm_id=vm_id, new_vm_id=vm_id + 1000, new_vm_name="x")
-            begun()
-            daemon.stop(signal.SIGKILL)
-        again = start(host=daemon.host)
-        reply = change(again, "set", vm_id)
-        assert reply.status == 409 and "disk" in reply.body["error"], reply.body
-    wait_until(lambda: "lock" not in again.host.conf(vm_id))
-    wait_until(lambda: "rootfs" in again.host.conf(vm_id + 1000))
+@table(
+    "setting, slow, patient",
+    {
+        "scaling": ("change_timeout_seconds", "set", "shutdown"),
+        "other changes": ("long_change_timeout_seconds", "shutdown", "set"),
+    },
+)
+def test_a_change_that_times_out_goes_on(start, setting, slow, patient):
+    api = start(proxmox={setting: 1, "read_timeout_seconds": 1})
+    api.host.add_many([104, 105], running=True)
+    with api.host.hold(slow, 104), api.host.hold(patient, 105):
+        other = api.background(change, api, patient, 105)
+        api.host.wait_until_held(patient, 105)
+        started = time.monotonic()
+        response = change(api, slow)
+        assert time.monotonic() - started >= 1
+        (operation,) = operations(api)
+        assert_error(response, 504, "running", operation=operation["id"])
+    (operation,) = wait_for_states(api, ["done"])
+    assert operation["status"] == 200
+    assert other.result().status == 200, "the other kind of change has its own timeout"
 
 
-def test_long_changes_leave_commands_to_others(start):
-    daemon = start(proxmox={"max_commands": 4})
-    ids = [daemon.host.add() for _ in range(5)]
-    with ThreadPoolExecutor(4) as pool:
-        with contextlib.ExitStack() as stack:
-            commands = ("clone", "start", "snapshot", "clone")
-            begun = [stack.enter_context(daemon.held(*pair)) for pair in zip(commands, ids)]
-            clones = [pool.submit(change, daemon, *pair) for pair in list(zip(commands, ids))[:3]]
-            for wait in begun[:3]:
-                wait()
-            clones.append(pool.submit(change, daemon, "clone", ids[3]))
-            wait_until(lambda: operations(daemon, ids[3]))
-            assert change(daemon, "set", ids[4]).status == 200
-            assert daemon.calls(ids[3]) == []
-        assert [each.result().status for each in clones] == [200] * 4
+def test_heavy_changes_leave_a_quarter_of_the_commands_to_others(start):
+    api = start(proxmox={"max_commands": 4}, constants={"SLOW_SECONDS": 600})
+    api.host.add_many(range(101, 107))
+    with contextlib.ExitStack() as stack:
+
+        def begin_and_hold(kind, vm_id, **parameters):
+            stack.enter_context(api.host.hold(kind, vm_id))
+            assert change(api, kind, vm_id, headers=ASYNC, **parameters).status == 202
+            api.host.wait_until_held(kind, vm_id)
+
+        begin_and_hold("clone", 101, new_vm_id=201)
+        begin_and_hold("start", 102)
+        begin_and_hold("snapshot", 103)
+        assert change(api, "snapshot", 104, headers=ASYNC).status == 202
+        begin_and_hold("set", 105)
+        assert change(api, "set", 106, headers=ASYNC).status == 202
+        states = [row["state"] for row in reversed(get_data(api, "/operations"))]
+        assert states == ["running", "running", "running", "waiting", "running", "waiting"]
+        assert len(api.host.changes()) == 4
+    wait_until(lambda: {row["status"] for row in get_data(api, "/operations")} == {200})
 
 
-@beside_the_others
-def test_a_container_can_be_stopped_whatever_hangs(start):
-    daemon = start(limits={"SLOW_SECONDS": 1, "TURN_SECONDS": 6}, proxmox={"max_commands": 1})
-    hung, other = daemon.host.add(), daemon.host.add(running=True)
-    with ThreadPoolExecutor(13) as pool, contextlib.ExitStack() as stack:
-        begun = stack.enter_context(daemon.held("snapshot", hung))
-        pool.submit(change, daemon, "snapshot", hung)
-        begun()
-        for vm_id in [daemon.host.add(running=True) for _ in range(12)]:
-            stack.enter_context(daemon.held("stop", vm_id))
-            pool.submit(change, daemon, "stop", vm_id)
-        assert change(daemon, "stop", other).status == 200
-        reply = change(daemon, "snapshot", other)
-        assert (reply.status, reply.body["outcome"]) == (503, "nothing_done")
-        assert f"/snapshot/create vm_id={hung}" in reply.body["error"], "it names what runs"
+def test_a_container_can_be_stopped_while_all_commands_hang(start):
+    api = start(constants={"SLOW_SECONDS": 0.5}, proxmox={"max_commands": 1})
+    hanging = range(110, 122)
+    api.host.add_many([104, 105, *hanging], running=True)
+    with contextlib.ExitStack() as stack:
+        stack.enter_context(api.host.hold("snapshot", 105))
+        assert change(api, "snapshot", 105, headers=ASYNC).status == 202
+        api.host.wait_until_held("snapshot", 105)
+        for vm_id in hanging:
+            stack.enter_context(api.host.hold("stop", vm_id))
+            assert change(api, "stop", vm_id, headers=ASYNC).status == 202
+        assert_success(change(api, "stop"), "Stopped VM 104")
+        for vm_id in hanging:
+            api.host.wait_until_held("stop", vm_id)
 
 
-@beside_the_others
-def test_a_stop_finishes_a_clone_while_the_next_daemon_answers(start):
-    daemon = start()
-    vm_id = daemon.host.add(running=True, net0=NET.format(41))
-    with ThreadPoolExecutor(1) as pool:
-        with daemon.held("clone", vm_id) as begun:
-            reply = pool.submit(change, daemon, "clone", vm_id, ip="192.0.2.42/24")
-            begun()
-            daemon.process.terminate()
-            wait_until(lambda: not answers(daemon.port))
-            assert start(host=daemon.host).get("/routes").status == 200
-        assert reply.result().status == 200
-    assert daemon.stop() == 0
-    assert "192.0.2.42" in daemon.host.conf(vm_id + 1000)["net0"]
-    assert daemon.host.running(vm_id + 1000) and list(daemon.host.sections(vm_id)) == [""]
+def test_a_heavy_change_gives_up_while_all_commands_hang(start):
+    api = start(constants={"SLOW_SECONDS": 0, "TURN_SECONDS": 0}, proxmox={"max_commands": 1})
+    api.host.add_many([104, 105])
+    with api.host.hold("snapshot", 105):
+        assert change(api, "snapshot", 105, headers=ASYNC).status == 202
+        api.host.wait_until_held("snapshot", 105)
+        response = change(api, "snapshot")
+    assert_error(response, 503, "nothing_done", error=Mentions("/snapshot/create", 105))
 
 
-def test_a_configuration_that_proxmox_replaces(api, start):
-    daemon = start(limits={"REPLACE_SECONDS": 9})
-    vm_id = daemon.host.add()
-    put_under_ha(daemon.host.folder, vm_id, "stopped", "stopped")
-    write(f"{daemon.host.pve}/ha/crm_commands", "")
-    resources = Path(daemon.host.pve, "ha/resources.cfg")
-    with ThreadPoolExecutor(1) as pool:
-        resources.rename(f"{resources}.tmp")
-        started = pool.submit(change, daemon, "start", vm_id)
-        time.sleep(0.3)
-        Path(f"{resources}.tmp").rename(resources)
-    assert started.result().status == 200
-    assert daemon.calls(vm_id) == [f"set ct:{vm_id} --state started"], "HA manages it all the time"
-    vm_id = api.host.add()
-    path = api.host.path(vm_id)
-    with ThreadPoolExecutor(42) as pool:
-        path.rename(f"{path}.tmp")
-        shown = [pool.submit(api.get, f"/resource/vm/config?vm_id={vm_id}") for _ in range(40)]
-        listed = pool.submit(api.get, "/resource/vm/list")
-        changed = pool.submit(change, api, "set", vm_id)
-        time.sleep(0.3)
-        Path(f"{path}.tmp").rename(path)
-        assert {reply.result().status for reply in [*shown, changed]} == {200}
-        assert vm_id in [row["vm_id"] for row in listed.result().body["data"]]
+# Stopping the daemon
 
 
-def test_an_id_that_is_taken(api):
-    vm_id, taken = api.host.add(running=True), api.host.add()
-    write(f"{api.host.pve}/nodes/proxmox/qemu-server/900.conf", "name: a\n")
-    list_guests(api.host.folder)
-    for new_id in (taken, 900):
-        reply = api.post("/clone/create", vm_id=vm_id, new_vm_id=new_id, new_vm_name="x")
-        assert (reply.status, reply.body["outcome"]) == (409, "nothing_done"), reply.body
-    assert api.calls(vm_id) == [], "the source gets no snapshot before that"
+def test_sigterm_finishes_the_running_change_and_cancels_the_queue(api):
+    api.host.add(104)
+    with api.host.hold("set", 104):
+        running, queued = set_cores_in_order(api, [1, 2])
+        api.process.terminate()
+        assert_error(queued.result(), 503, "nothing_done")
+    assert_success(running.result(), "CPU cores set to 1 for VM 104")
+    assert running.result().headers["Connection"] == "close"
+    assert api.process.wait(60) == 0
+    assert api.host.changes() == ["pct set 104 --cores 1"]
+    assert "Traceback" not in api.log("error_log")
 
 
-def test_an_id_that_is_no_container_of_a_known_node(api):
-    for kind in ("lxc", "qemu-server"):
-        (api.host.folder / "pve/nodes/renamed" / kind).mkdir(parents=True)
-    write(f"{api.host.pve}/nodes/renamed/lxc/901.conf", "hostname: a\n")
-    write(f"{api.host.pve}/nodes/proxmox/qemu-server/902.conf", "name: a\n")
-    list_guests(api.host.folder)
-    for vm_id, words in [(901, ["'renamed'"]), (902, ["virtual machine"])]:
-        for reply in [change(api, "set", vm_id), api.get(f"/resource/vm/status?vm_id={vm_id}")]:
-            assert reply.status == 404 and all(word in reply.body["error"] for word in words)
+def test_sigterm_finishes_all_steps_of_a_clone_while_the_next_daemon_serves(api, start):
+    api.host.add(104, running=True, net0=static_net("192.0.2.41"))
+    with api.host.hold("clone", 104):
+        clone = api.background(change, api, "clone", ip="192.0.2.42/24")
+        api.host.wait_until_held("clone", 104)
+        api.process.terminate()
+        wait_until(lambda: not api.is_listening())
+        assert start(host=api.host, port=api.port).get("/routes").status == 200
+    assert_success(clone.result(), CLONED, STARTED_CLONE)
+    assert api.process.wait(60) == 0
+    assert ",ip=192.0.2.42/24," in api.host.config(105)["net0"]
+    assert (api.host.is_running(105), api.host.snapshots(104)) == (True, [])
+
+
+def test_a_command_outlives_a_daemon_that_is_killed(api, start):
+    api.host.add(104)
+    with api.host.hold("clone", 104):
+        assert change(api, "clone", headers=ASYNC).status == 202
+        pid = api.host.wait_until_held("clone", 104)
+        assert os.getsid(pid) == pid, "signals to the daemon's process group do not reach pct"
+        api.stop(signal.SIGKILL)
+        response = change(start(host=api.host), "set")
+        assert_error(response, 409, "nothing_done", error="CT is locked (disk)", details=TEXT)
+    api.host.finish_commands()
+    assert "lock" not in api.host.config(104)
+    assert api.host.config(105)["rootfs"] == "local-lvm:vm-105-disk-0,size=8G"
+
+
+# Files that are replaced, missing or hanging
+
+
+@contextlib.contextmanager
+def being_replaced(path):
+    """Let a file be missing for a moment, as while Proxmox replaces it."""
+    path.rename(f"{path}.tmp")
+    yield
+    time.sleep(0.2)
+    Path(f"{path}.tmp").rename(path)
+
+
+def test_a_configuration_that_is_being_replaced_is_read_again(api):
+    api.host.add(104)
+    with being_replaced(api.host.config_path(104)):
+        reads = [api.background(api.get, "/resource/vm/config?vm_id=104") for _ in range(40)]
+        listing = api.background(get_data, api, "/resource/vm/list")
+        scaling = api.background(change, api, "set")
+    assert [request.result().status for request in [*reads, scaling]] == [200] * 41
+    assert [row["vm_id"] for row in listing.result()] == [104]
+
+
+def test_an_ha_configuration_that_is_being_replaced_is_read_again(start):
+    api = start(constants={"REPLACE_SECONDS": 9})
+    api.host.add(104, ha="stopped")
+    with being_replaced(api.host.pve / "ha/resources.cfg"):
+        request = api.background(change, api, "start")
+    assert_success(request.result(), "Started VM 104")
+    assert api.host.changes() == [HA_START]
+
+
+def test_an_unmounted_cluster_file_system_is_unavailable_and_not_empty(api):
+    api.host.add(104)
+    shutil.rmtree(api.host.pve)
+    api.host.pve.mkdir()
+    assert_error(api.get("/resource/vm/config?vm_id=104"), 503)
+    assert_error(api.get("/resource/vm/list"), 503)
+    assert_error(change(api, "set"), 503, "nothing_done")
+
+
+def make_hang(path):
+    """Replace a file with a FIFO: opening it blocks."""
+    path.unlink(missing_ok=True)
+    os.mkfifo(path)
+
+
+def test_a_file_that_hangs_is_unavailable_after_a_timeout(start):
+    api = start(constants={"FILE_SECONDS": 0.3})
+    api.host.add(104)
+    make_hang(api.host.config_path(104))
+    started = time.monotonic()
+    scaling = api.background(change, api, "set")
+    listing = api.background(api.get, "/resource/vm/list")
+    assert_error(api.get("/resource/vm/config?vm_id=104"), 503)
+    assert time.monotonic() - started >= 0.3
+    assert_error(listing.result(), 503)
+    assert_error(scaling.result(), 503, "nothing_done")
+
+
+def test_a_file_that_hangs_does_not_delay_other_requests(start):
+    api = start(constants={"FILE_SECONDS": 600})
+    api.host.add_many([104, 105])
+    make_hang(api.host.config_path(105))
+    hanging = [
+        api.background(api.get, "/resource/vm/config?vm_id=105"),
+        api.background(api.get, "/resource/vm/list"),
+        api.background(change, api, "set", 105),
+    ]
+    wait_for_states(api, ["running"], 105)
+    assert api.get("/routes").status == 200
+    assert change(api, "set").status == 200
+    assert not any(request.done() for request in hanging)
+
+
+# The health check
+
+
+def assert_health(response, ok, detail=TEXT):
+    body = {
+        "status": "healthy" if ok else "unhealthy",
+        "timestamp": TIMESTAMP,
+        "checks": {"lxc_commands": {"ok": ok, "detail": detail}},
+    }
+    assert (response.status, response.body) == (200 if ok else 503, body)
+    assert ("Retry-After" in response.headers) != ok
+
+
+def test_the_health_check_is_cached(start):
+    api = start(constants={"HEALTH_SECONDS": 600})
+    for _ in range(5):
+        assert_health(api.get("/health/check"), True)
+    assert [call.argv for call in api.host.calls()] == [["pct", "list"]]
+
+
+def test_the_cached_health_check_expires(start):
+    api = start(constants={"HEALTH_SECONDS": 0.3})
+    started = time.monotonic()
+    assert_health(api.get("/health/check"), True)
+    api.host.inject("list", "all", stderr="Can't locate PVE/LXC.pm in @INC\n")
+    wait_until(lambda: api.get("/health/check").status != 200)
+    assert time.monotonic() - started >= 0.3
+    assert len(api.host.calls()) == 2
+
+
+def test_the_daemon_is_unhealthy_if_pct_fails(api):
+    api.host.inject("list", "all", stderr="Can't locate PVE/LXC.pm in @INC\n")
+    assert_health(api.get("/health/check"), False, "Can't locate PVE/LXC.pm in @INC")
+
+
+def has_exited(pid):
+    try:
+        return ") Z " in Path(f"/proc/{pid}/stat").read_text()
+    except (FileNotFoundError, ProcessLookupError):
+        return True
+
+
+def test_a_health_check_that_hangs_is_killed(start):
+    api = start(proxmox={"read_timeout_seconds": 1})
+    with api.host.hold("list", "all"):
+        assert_health(api.get("/health/check"), False, Mentions("1 s"))
+        pid = api.host.wait_until_held("list", "all")
+        wait_until(lambda: has_exited(pid))
+
+
+@contextlib.contextmanager
+def unkillable(pid):
+    """Let a process seem blocked in the kernel: its parent does not see it exit, even if killed.
+
+    The kernel reports the exit of a traced process to the tracer first.
+    """
+    ptrace_seize = 0x4206
+    if ctypes.CDLL(None).ptrace(ptrace_seize, pid, None, None) != 0:
+        assert not has_exited(pid)
+        pytest.skip("needs ptrace")
+    try:
+        yield
+    finally:
+        os.kill(pid, signal.SIGKILL)
+        os.waitpid(pid, 0)
+
+
+def test_a_command_that_survives_being_killed_is_not_started_again(start):
+    api = start(proxmox={"read_timeout_seconds": 2}, constants={"HEALTH_SECONDS": 0})
+    with api.host.hold("list", "all"):
+        first = api.background(api.get, "/health/check")
+        with unkillable(api.host.wait_until_held("list", "all")):
+            assert_health(first.result(), False)
+            assert_health(api.get("/health/check"), False)
+            assert len(api.host.calls()) == 1
+    wait_until(lambda: api.get("/health/check").status == 200)
+
+
+# Clusters
+
+PRESSURE_REPORT = {
+    "memhost": 600 * MIB,
+    "cpu_some": 1.5,
+    "cpu_full": 0.1,
+    "io_some": 2.5,
+    "io_full": 0.2,
+    "memory_some": 3.5,
+    "memory_full": 0.3,
+}
+PRESSURE = {"pressure": {"cpu": 1.5, "io": 2.5, "memory": 3.5}}
+UNKNOWN_STATUS = {**RUNNING_STATUS, "status": None}
+STOPPED_REPORT = {**REPORT, "status": "stopped", "uptime": 0, "cpu": "U", "template": "U"}
+
+
+@table(
+    "node, reports, expected",
+    {
+        "VE 9": ("pve2", [{**REPORT, **PRESSURE_REPORT}], {**REPORTED_STATUS, **PRESSURE}),
+        "VE 8": ("pve2", [{**REPORT, "version": 8}], REPORTED_STATUS),
+        "stopped": ("pve2", [{**STOPPED_REPORT, "version": 8}], STOPPED_STATUS),
+        "an older line after an upgrade": (
+            "pve2",
+            [REPORT, {**STOPPED_REPORT, "version": 8, "age": 40}],
+            REPORTED_STATUS,
+        ),
+        "a damaged line": (
+            "pve2",
+            [{**REPORT, "age": 5}, {**STOPPED_REPORT, "version": 8, "uptime": "damaged"}],
+            REPORTED_STATUS,
+        ),
+        "50 s old": ("pve2", [{**REPORT, "age": 50}], REPORTED_STATUS),
+        "over 60 s old": ("pve2", [{**REPORT, "age": 61}], UNKNOWN_STATUS),
+        "no report": ("pve2", [], UNKNOWN_STATUS),
+        "offline node": ("pve3", [REPORT], UNKNOWN_STATUS),
+    },
+)
+def test_the_status_of_a_remote_container_comes_from_its_report(cluster, node, reports, expected):
+    cluster.host.add(104, node=node)
+    for report in reports:
+        cluster.host.report_container(104, **report)
+    expected = {**expected, "node": node}
+    assert get_data(cluster, "/resource/vm/list") == [expected]
+    assert get_data(cluster, "/resource/vm/status?vm_id=104") == expected
+    assert get_data(cluster, "/resource/vm/config?vm_id=104")["cores"] == 2
+    assert cluster.host.calls() == []
+
+
+def test_cpu_usage_is_relative_to_a_lower_cpulimit(cluster):
+    cluster.host.add(104, node="pve2", cores=2, cpulimit=1)
+    cluster.host.report_container(104, cpus=2, cpu=0.25)
+    assert get_data(cluster, "/resource/vm/status?vm_id=104")["cpu_usage"] == 50
+
+
+def test_the_list_has_the_containers_of_all_nodes_and_metrics_only_local_ones(cluster):
+    for vm_id, node in [(104, "pve3"), (105, "pve1"), (106, "pve2")]:
+        cluster.host.add(vm_id, node=node)
+    rows = [(row["vm_id"], row["node"]) for row in get_data(cluster, "/resource/vm/list")]
+    assert rows == [(104, "pve3"), (105, "pve1"), (106, "pve2")]
+    assert samples_of(cluster, "container_up") == {'container_up{container_id="105"}': 0}
+
+
+def test_the_status_of_a_cluster(cluster):
+    nodes = [
+        {"name": "pve1", "online": True, "local": True, "address": "192.0.2.11"},
+        {"name": "pve2", "online": True, "local": False, "address": "192.0.2.12"},
+        {"name": "pve3", "online": False, "local": False, "address": None},
+        {"name": "pve4", "online": True, "local": False, "address": "192.0.2.14"},
+    ]
+    data = {"cluster": "lab", "quorate": True, "nodes": nodes}
+    assert_success(cluster.get("/resource/cluster/status"), "Retrieved cluster status", data)
+
+
+def test_the_status_of_another_node_is_read_there(cluster):
+    cluster.host.report_node(
+        "pve2", uptime=1, cpus=999, cpu=0.375, roottotal=100 * GIB, rootused=6 * GIB
+    )
+    assert_node_status(cluster, "pve2", 100, 6)
+    assert len(cluster.host.calls("ssh")) == 1
+
+
+NO_ROUTE = "ssh: connect to host 192.0.2.14 port 22: No route to host"
+
+
+@table(
+    "node, status, fields",
+    {
+        "offline": ("pve3", 503, {}),
+        "unreachable": ("pve4", 503, {"details": NO_ROUTE}),
+        "unknown": ("pve5", 404, {}),
+    },
+)
+def test_the_status_of_a_node_that_cannot_be_read(cluster, node, status, fields):
+    cluster.host.inject("ssh", "pve4", stderr=NO_ROUTE + "\n")
+    response = cluster.get(f"/resource/node/status?node_name={node}")
+    assert_error(response, status, error=Mentions(node), **fields)
+
+
+@table("has_known_hosts", {"before VE 8.2": False, "since VE 8.2": True})
+def test_ssh_runs_with_timeouts_and_the_clusters_host_key(cluster, has_known_hosts):
+    cluster.host.add(104, node="pve2")
+    options = [
+        "BatchMode=yes",
+        "HostKeyAlias=pve2",
+        "LogLevel=ERROR",
+        "ConnectTimeout=4",
+        "ServerAliveInterval=10",
+        "ServerAliveCountMax=3",
+    ]
+    if has_known_hosts:
+        known_hosts = cluster.host.pve / "nodes/pve2/ssh_known_hosts"
+        known_hosts.write_text("pve2 ssh-rsa AAAA\n")
+        options += [f"UserKnownHostsFile={known_hosts}", "GlobalKnownHostsFile=none"]
+    assert change(cluster, "set").status == 200
+
+    expected = ["ssh", "-e", "none"]
+    for option in options:
+        expected += ["-o", option]
+    expected += ["root@192.0.2.12", "--", TEXT]
+    calls = cluster.host.calls("ssh")
+    assert [call.argv for call in calls] == [expected] * len(calls)
+    assert sum(call.argv[-1].endswith(" pct set 104 --cores 1") for call in calls) == 1
+
+
+def test_a_refusal_on_another_node_is_nothing_done(cluster):
+    cluster.host.add(104, node="pve2")
+    cluster.host.inject("set", 104, stdout="vm 104 - a notice\n", stderr=BACKUP_LOCK + "\n")
+    details = f"vm 104 - a notice\n{BACKUP_LOCK}"
+    assert_error(change(cluster, "set"), 409, "nothing_done", error=BACKUP_LOCK, details=details)
+
+
+def test_pct_that_is_killed_on_another_node_is_unknown(cluster):
+    cluster.host.add(104, node="pve2")
+    cluster.host.inject("resize", 104, exit_status=-signal.SIGKILL)
+    assert_error(change(cluster, "resize"), 500, "unknown", details=Mentions("pct resize 104"))
+
+
+def test_memory_in_use_is_checked_on_another_node(cluster):
+    cluster.host.add(104, node="pve2", running=True, swap=0)
+    assert_error(change(cluster, "memory", memory=556), 409, "nothing_done")
+    assert_success(change(cluster, "memory", memory=557), "Memory set to 557 MB for VM 104")
+
+
+@table(
+    "node, running, data",
+    {
+        "running": ("pve2", True, {**STOPPED_CLONE, "warnings": [Mentions(200, "192.0.2.71")]}),
+        "stopped": ("pve2", False, STARTED_CLONE),
+        "offline": ("pve3", False, {**STOPPED_CLONE, "warnings": [Mentions(200, "192.0.2.71")]}),
+    },
+)
+def test_a_clones_address_is_checked_on_other_nodes(cluster, node, running, data):
+    cluster.host.add(104)
+    cluster.host.add(200, node=node, running=running, net0=static_net("192.0.2.71"))
+    cluster.host.report_container(200, status="stopped" if running else "running")  # outdated
+    response = change(cluster, "clone", ip="192.0.2.71/24", gateway="192.0.2.1")
+    assert_success(response, CLONED, data)
+
+
+def test_a_change_on_an_offline_node_is_not_attempted(cluster):
+    cluster.host.add(104, node="pve3")
+    assert_error(change(cluster, "set"), 503, "nothing_done", error=Mentions("pve3"))
+    assert cluster.host.calls() == []
+
+
+@table(
+    "stderr",
+    {
+        "no route": NO_ROUTE,
+        "closed before login": "kex_exchange_identification: Connection closed by remote host",
+        "wrong host key": "Host key verification failed.",
+        "login denied": "root@192.0.2.14: Permission denied (publickey,password).",
+    },
+)
+def test_a_failed_ssh_login_has_done_nothing(cluster, stderr):
+    cluster.host.add(104, node="pve4")
+    cluster.host.inject("ssh", "pve4", stderr=stderr + "\n")
+    response = change(cluster, "set")
+    assert_error(response, 503, "nothing_done", error=Mentions("pve4"), details=Mentions(stderr))
+
+
+def test_a_connection_that_breaks_during_a_change_is_unknown(cluster):
+    cluster.host.add(104, node="pve4")
+    broken = "client_loop: send disconnect: Broken pipe\n"
+    cluster.host.inject("ssh", "pve4", works=True, stderr=broken)
+    with cluster.host.hold("set", 104):
+        assert_error(change(cluster, "set"), 504, "unknown", details=Mentions("pct set 104"))
+    wait_until(lambda: cluster.host.config(104)["cores"] == "1")
+
+
+def test_one_failed_read_does_not_fail_a_change_that_has_begun(cluster):
+    host = cluster.host
+    host.add(104, node="pve4")
+    with host.hold("resize", 104):
+        request = cluster.background(change, cluster, "resize")
+        host.wait_until_held("resize", 104)
+        host.inject("ssh", "pve4", stderr=NO_ROUTE + "\n")
+        logins = len(host.calls("ssh"))
+    wait_until(lambda: len(host.calls("ssh")) > logins)
+    host.clear_fault("ssh", "pve4")
+    assert_success(request.result(), GROWN)
+
+
+def test_a_read_that_hangs_on_another_node_times_out(start):
+    api = start(nodes=NODES, proxmox={"read_timeout_seconds": 1})
+    api.host.add(104, node="pve2")
+    with api.host.hold("ssh", "pve2"):
+        assert_error(change(api, "set"), 503, "nothing_done", error=Mentions("pve2"))
+    expected = {'api_commands_total{command="grep",result="timeout"}': 1}
+    assert samples_of(api, "api_commands_total") == expected
+
+
+def test_at_most_four_status_reads_of_one_node_run_at_once(start):
+    api = start(nodes=NODES, proxmox={"read_timeout_seconds": 600})
+
+    def logins():
+        return sum("HostKeyAlias=pve2" in call.argv for call in api.host.calls("ssh"))
+
+    with api.host.hold("ssh", "pve2"):
+        path = "/resource/node/status?node_name=pve2"
+        requests = [api.background(api.get, path) for _ in range(6)]
+        wait_until(lambda: metrics(api)["api_requests_in_progress"] == 7 and logins() >= 4)
+        assert api.get("/resource/node/status?node_name=pve4").status == 200
+        assert logins() == 4
+    assert [request.result().status for request in requests] == [200] * 6
+
+
+@pytest.mark.parametrize("kind", ["set", "start"])
+def test_a_container_that_migrates_as_its_change_begins_can_be_retried(cluster, kind):
+    host = cluster.host
+    host.add(104)
+    stderr = "Configuration file 'nodes/pve1/lxc/104.conf' does not exist"
+    host.inject(kind, 104, exit_status=2, stderr=stderr + "\n")
+    with host.hold(kind, 104):
+        request = cluster.background(change, cluster, kind)
+        host.wait_until_held(kind, 104)
+        host.config_path(104).rename(host.config_path(104, "pve2"))
+    assert_error(request.result(), 503, "nothing_done", details=stderr)
+    host.clear_fault(kind, 104)
+    assert change(cluster, kind).status == 200
+    assert len(host.changes("pve2")) == 1
+
+
+without_quorum = table("corosync", {"outvoted": True, "corosync is down": False})
+
+
+@without_quorum
+@table(
+    "kind, container",
+    {
+        "set": ("set", {}),
+        "start": ("start", {}),
+        "reboot": ("reboot", RUNNING),
+        "stop under HA": ("stop", RUNNING_UNDER_HA),
+        "shutdown under HA": ("shutdown", RUNNING_UNDER_HA),
+    },
+)
+def test_without_quorum_a_change_is_refused(cluster, corosync, kind, container):
+    cluster.host.add(104, **container)
+    cluster.host.set_members(quorate=False, offline=NODES[1:], corosync=corosync)
+    assert_error(change(cluster, kind), 503, "nothing_done", error=Mentions("quorum"))
+    assert cluster.host.calls() == []
+
+
+@without_quorum
+@pytest.mark.parametrize("kind", ["stop", "shutdown"])
+def test_without_quorum_a_container_can_be_stopped(cluster, corosync, kind):
+    cluster.host.add(104, running=True)
+    cluster.host.set_members(quorate=False, offline=NODES[1:], corosync=corosync)
+    assert_success(change(cluster, kind), TEXT)
+    assert not cluster.host.is_running(104)
+
+
+@without_quorum
+def test_without_quorum_reads_still_work(cluster, corosync):
+    cluster.host.add(104)
+    cluster.host.set_members(quorate=False, offline=NODES[1:], corosync=corosync)
+    assert cluster.get("/resource/vm/config?vm_id=104").status == 200
+    status = get_data(cluster, "/resource/cluster/status")
+    assert status["quorate"] is False
+    online = {node["name"]: node["online"] for node in status["nodes"]}
+    assert online == {"pve1": True, "pve2": False, "pve3": False, "pve4": False}
+
+
+def test_the_daemon_can_be_confined_to_its_own_node(start):
+    api = start(nodes=NODES, proxmox={"cluster": "off"})
+    api.host.add(104)
+    api.host.add(105, node="pve2")
+    assert change(api, "set").status == 200
+    assert_error(change(api, "set", 105), 404, "nothing_done", error=Mentions("pve2"))
+    assert [row["vm_id"] for row in get_data(api, "/resource/vm/list")] == [104]
+    assert api.host.calls("ssh") == []
+
+
+# Metrics
+
+
+def test_the_metrics_of_a_running_container(api):
+    api.host.add(104, running=True, hostname='a"b', cores=3)
+    api.host.report_container(104, **REPORT)
+    assert samples_of(api, "container_") == {
+        'container_info{container_id="104",name="a\\"b"}': 1,
+        'container_up{container_id="104"}': 1,
+        'container_cpu_cores{container_id="104"}': 3,
+        'container_cpu_seconds_total{container_id="104"}': 31.815106,
+        'container_memory_mb{container_id="104"}': 2048,
+        'container_memory_limit_bytes{container_id="104"}': 2147483648,
+        'container_memory_usage_bytes{container_id="104"}': 524288000,
+        'container_memory_shared_bytes{container_id="104"}': 52428800,
+        'container_swap_usage_bytes{container_id="104"}': 7340032,
+        'container_disk_size_bytes{container_id="104"}': 8589934592,
+        'container_disk_usage_bytes{container_id="104"}': 3221225472,
+        'container_disk_read_bytes_total{container_id="104"}': 1048576,
+        'container_disk_write_bytes_total{container_id="104"}': 2097152,
+        'container_network_receive_bytes_total{container_id="104"}': 11,
+        'container_network_transmit_bytes_total{container_id="104"}': 12,
+        'container_oom_kills_total{container_id="104"}': 5,
+        'container_pids{container_id="104"}': 12,
+        'container_pressure_cpu_waiting_seconds_total{container_id="104"}': 5.745982,
+        'container_pressure_memory_waiting_seconds_total{container_id="104"}': 1.25,
+        'container_pressure_io_waiting_seconds_total{container_id="104"}': 0.44461,
+    }
+
+
+def test_metrics_that_only_a_report_has_are_absent_without_one(api):
+    api.host.add(104, running=True)
+    names = {series.partition("{")[0] for series in metrics(api)}
+    assert "container_memory_usage_bytes" in names
+    assert not names & {
+        "container_disk_usage_bytes",
+        "container_network_receive_bytes_total",
+        "container_network_transmit_bytes_total",
+    }
+
+
+def test_the_metrics_of_a_stopped_container_and_a_template(api):
+    api.host.add(104, cores=None, lock="backup")
+    api.host.add(105, template=1)
+    assert samples_of(api, "container_") == {
+        'container_info{container_id="104",name="ct104"}': 1,
+        'container_up{container_id="104"}': 0,
+        'container_locked{container_id="104",lock="backup"}': 1,
+        'container_memory_mb{container_id="104"}': 2048,
+        'container_memory_limit_bytes{container_id="104"}': 2147483648,
+        'container_disk_size_bytes{container_id="104"}': 8589934592,
+        'container_info{container_id="105",name="ct105"}': 1,
+        'container_cpu_cores{container_id="105"}': 2,
+        'container_memory_mb{container_id="105"}': 2048,
+        'container_memory_limit_bytes{container_id="105"}': 2147483648,
+        'container_disk_size_bytes{container_id="105"}': 8589934592,
+    }
+
+
+def test_scaling_is_counted_by_container_resource_and_result(start):
+    api = start(containers={"max_cores": 8})
+    api.host.add(104)
+    for kind in ("set", "set", "memory", "resize", "snapshot"):
+        assert change(api, kind).status == 200
+    api.host.inject("resize", 104, stderr=BACKUP_LOCK + "\n")
+    api.host.inject("set", 104, stderr="please run as root\n")
+    assert change(api, "resize").status == 409
+    assert change(api, "memory").status == 500
+    assert change(api, "set", cores=9).status == 400
+    assert change(api, "set", 555555).status == 404
+    assert samples_of(api, "scaling_") == {
+        'scaling_actions_total{container_id="104",resource="cpu",action="set"}': 2,
+        'scaling_actions_total{container_id="104",resource="ram",action="set"}': 1,
+        'scaling_actions_total{container_id="104",resource="storage",action="increase"}': 1,
+        'scaling_failures_total{container_id="104",resource="storage",reason="conflict"}': 1,
+        'scaling_failures_total{container_id="104",resource="ram",reason="failed"}': 1,
+        'scaling_failures_total{container_id="104",resource="cpu",reason="refused"}': 1,
+        # A client can invent any number of ids, so they do not become labels.
+        'scaling_failures_total{container_id="unknown",resource="cpu",reason="not_found"}': 1,
+    }
+
+
+def test_requests_and_commands_are_counted(api):
+    api.host.add(104)
+    api.host.inject("resize", 104, stderr=BACKUP_LOCK + "\n")
+    assert [change(api, kind).status for kind in ("set", "set", "resize")] == [200, 200, 409]
+    assert api.request("BREW", "/coffee").status == 404
+    assert samples_of(api, "api_requests_total") == {
+        'api_requests_total{method="POST",endpoint="/scale/cores",status="200"}': 2,
+        'api_requests_total{method="POST",endpoint="/scale/storage/increase",status="409"}': 1,
+        'api_requests_total{method="other",endpoint="unknown",status="404"}': 1,
+    }
+    assert samples_of(api, "api_commands_") == {
+        'api_commands_total{command="pct set",result="ok"}': 2,
+        'api_commands_total{command="pct resize",result="failed"}': 1,
+        "api_commands_in_progress": 0,
+        "api_commands_waiting": 0,
+    }
+    assert metrics(api)["api_requests_in_progress"] == 1
+
+
+@table(
+    "name, labels",
+    {
+        "commands": ("api_command_duration_seconds", 'command="pct set"'),
+        "requests": ("api_request_duration_seconds", 'method="POST",endpoint="/scale/cores"'),
+    },
+)
+def test_a_duration_is_counted_in_its_buckets(start, name, labels):
+    api = start()
+    api.host.add(104)
+    started = time.monotonic()
+    assert change(api, "set").status == 200
+    elapsed = time.monotonic() - started
+    samples = samples_of(api, name)
+    duration = samples.pop(f"{name}_sum{{{labels}}}")
+    assert 0 < duration <= elapsed
+    bounds = [0.001, 0.005, 0.025, 0.1, 0.3, 0.5, 0.6, 1, 2, 2.5, 5, 10, 15, 30, 60, 300, 900, 3600]
+    assert samples == {
+        **{f'{name}_bucket{{{labels},le="{bound}"}}': int(duration <= bound) for bound in bounds},
+        f'{name}_bucket{{{labels},le="+Inf"}}': 1,
+        f"{name}_count{{{labels}}}": 1,
+    }
+
+
+def test_the_metrics_of_the_process(start):
+    started = time.time()
+    api = start()
+    samples = samples_of(api, "process_")
+    assert started <= samples.pop("process_start_time_seconds") <= time.time()
+    assert 0 < samples.pop("process_cpu_seconds_total") < 60
+    assert 0 < samples.pop("process_open_fds") < samples.pop("process_max_fds")
+    resident = samples.pop("process_resident_memory_bytes")
+    assert 5 * MIB < resident < samples.pop("process_virtual_memory_bytes")
+    assert samples == {}
+    python = "{}.{}.{}".format(*sys.version_info)
+    series = rf'api_build_info{{version="\d+\.\d+\.\d+",python_version="{python}"}}'
+    assert list(samples_of(api, "api_build_info").items()) == [(Matches(series), 1)]
+
+
+def test_requests_and_commands_leak_no_file_descriptors(api):
+    api.host.add(104, running=True)
+    for _ in range(15):
+        assert change(api, "set").status == 200
+        assert api.get("/resource/vm/status?vm_id=104").status == 200
+    wait_until(lambda: metrics(api)["process_open_fds"] < 15)
+
+
+@needs("promtool")
+def test_promtool_accepts_the_metrics(api):
+    api.host.add(104, running=True, hostname='a"b')
+    api.host.add(105, lock="backup")
+    api.host.report_container(104, **REPORT)
+    assert [change(api, "set", vm_id).status for vm_id in (104, 105)] == [200, 409]
+    result = run(["promtool", "check", "metrics"], input=api.get("/metrics").body)
+    # That name predates the convention to use base units, and dashboards depend on it.
+    complaints = (result.stdout + result.stderr).splitlines()
+    assert [line for line in complaints if "container_memory_mb" not in line] == []
+    assert result.returncode == 0 or complaints
 
 
 # Logs
 
 
-def test_logs_say_who_did_what_and_never_a_key(api):
-    vm_id = api.host.add()
-    print_of_key = hashlib.sha256(KEY.encode()).hexdigest()[:8]
-    assert change(api, "set", vm_id).status == 200
-    api.get(f"/routes?api_key={KEY}", key=None)
-    api.get(f"/none/{READ_KEY}")
+def test_the_main_log_has_the_client_and_the_command_of_a_change(api):
+    api.host.add(104)
+    assert change(api, "set").status == 200
+    assert api.stop() == 0
+    lines = api.log().splitlines()
+    assert Mentions("/scale/cores", 104, "127.0.0.1", fingerprint(KEY)) in lines
+    assert Mentions("pct set 104 --cores 1") in lines
+    assert api.log("error_log") == ""
+
+
+def test_the_access_log_has_a_line_for_each_request(api):
+    size = api.get("/routes?x=1").headers["Content-Length"]
+    api.wait_for_log("\n", "access_log")
+    line = rf"{TIMESTAMP.pattern} 127\.0\.0\.1 GET /routes 200 {size} \d+\.\d ms\n"
+    assert api.log("access_log") == Matches(line)
+
+
+def test_an_incomplete_change_is_in_the_error_log(api):
+    api.host.add(104)
+    api.host.inject("start", 105, stderr="startup for container '105' failed\n")
+    assert change(api, "clone").body["outcome"] == "incomplete"
+    line = Mentions("/clone/create", 105, "incomplete")
+    wait_until(lambda: line in api.log("error_log").splitlines())
+
+
+def test_logs_are_private_and_contain_no_keys_or_control_characters(start):
+    api = start(authentication={"read_only_keys": [READ_KEY]})
+    api.host.add(104)
+    api.host.inject("set", 104, stderr=f"\x1b[2J {KEY} is odd\n")
+    assert api.get(f"/routes?api_key={KEY}", key=None).status == 200
+    assert api.get(f"/none/{READ_KEY}").status == 404
     assert KEY not in json.dumps(api.get(f"/none/{KEY}?x={KEY}&api%5fkey={KEY}").body)
-    api.get("/a%0Ab%1b[0m%9b")
-    api.raw(b"GET /\x1b[2J HTTP/1.1\r\nX-API-Key: " + KEY.encode() + b"\r\n\r\n")
-    api.fault("set", vm_id, exit=255, stderr=f"\x1b[2J {KEY} is odd\n")
-    assert change(api, "set", vm_id).status == 500
-    wait_until(lambda: "is odd" in api.log("error_log"))
-    lines = wait_until(lambda: re.findall(rf".*/scale/cores.*{vm_id}.*", api.log()))
-    assert "127.0.0.1" in lines[0] and print_of_key in lines[0]
+    assert api.get("/a%0Ab%1b[0m%9b").status == 404
+    assert statuses(api.exchange(raw_request("GET /\x1b[2J HTTP/1.1"))) == [400]
+    assert change(api, "set").status == 500
+    assert api.stop() == 0
+
+    assert "is odd" in api.log("error_log")
     assert " INFO " not in api.log("error_log")
     for name in ("log_file", "access_log", "error_log"):
         text = api.log(name)
-        assert KEY not in text and READ_KEY not in text
-        assert not re.search(r"[\0-\x09\x0b-\x1f\x7f-\x9f]", text), "control characters are escaped"
-        assert all(re.match(r"\d{4}(-\d\d){2}T(\d\d:?){3}Z ", line) for line in text.splitlines())
-        assert os.stat(api.host.folder / name).st_mode & 0o077 == 0
+        assert KEY not in text
+        assert READ_KEY not in text
+        assert not re.search(r"[\0-\x09\x0b-\x1f\x7f-\x9f]", text)
+        assert text == Matches(rf"({TIMESTAMP.pattern} .*\n)+")
+        assert (api.host.directory / name).stat().st_mode & 0o777 == 0o600
 
 
-@beside_the_others
-def test_logs_may_be_moved_or_hang(start, tmp_path):
-    os.mkfifo(tmp_path / "hangs")
-    logging = {"access_log": str(tmp_path / "hangs"), "error_log": str(tmp_path / "none/x")}
-    daemon = start(logging=logging)
-    first, second = daemon.host.add(), daemon.host.add()
-    ask = framed("OPTIONS / HTTP/1.1")
-    for _ in range(11):  # more lines than are kept
-        assert len(statuses(daemon.raw(ask.replace(b"close", b"keep-alive") * 1999 + ask))) == 2000
-    assert change(daemon, "set", first).status == 200
-    wait_until(lambda: f"set {first}" in daemon.log())
-    wait_until(lambda: f"{tmp_path}/none/x cannot be written" in daemon.log())
-    os.rename(daemon.host.folder / "log_file", tmp_path / "rotated")
-    assert change(daemon, "set", second).status == 200
-    wait_until(lambda: f"set {second}" in daemon.log())
-    assert daemon.stop() == 0
+def test_a_log_may_be_rotated_at_any_time(api, tmp_path):
+    api.host.add_many([104, 105])
+    assert change(api, "set", 104).status == 200
+    api.wait_for_log("pct set 104")
+    (api.host.directory / "log_file").rename(tmp_path / "rotated")
+    assert change(api, "set", 105).status == 200
+    api.wait_for_log("pct set 105")
 
 
-# Settings
+def test_a_log_that_cannot_be_written_is_reported_in_the_others(start, tmp_path):
+    path = str(tmp_path / "none/error.log")
+    api = start(logging={"error_log": path})
+    api.wait_for_log(path)
+    api.wait_for_log(path, "stderr")
+    assert api.get("/routes").status == 200
 
-SETTINGS = """\
+
+def test_a_log_that_hangs_blocks_neither_requests_nor_a_stop(start, tmp_path):
+    make_hang(tmp_path / "access.log")
+    api = start(logging={"access_log": str(tmp_path / "access.log")})
+    api.host.add(104)
+    line = "OPTIONS / HTTP/1.1"
+    batch = raw_request(line, connection="keep-alive") * 1999 + raw_request(line)
+    for _ in range(11):  # more lines than a log queues
+        assert statuses(api.exchange(batch)) == [204] * 2000
+    assert change(api, "set").status == 200
+    api.wait_for_log("pct set 104")
+    assert api.stop() == 0
+
+
+# The configuration file
+
+KEY_A, KEY_B, KEY_C = "0123456789abcdef-A", "0123456789abcdef-B", "0123456789abcdef-C"
+MINIMAL_CONFIG = f"authentication:\n  api_key: {KEY_A}\n"
+CONFIG = """\
 server:
   host: "127.0.0.1"
   port: 5000              # a comment
@@ -2352,58 +3523,94 @@ logging:
 containers:
   protected: [100, 101]
 """
-KEYS = '  api_keys: [0123456789abcdef-B, "0123456789abcdef-C"]\n'
-DASHES = "  api_keys:\n  - 0123456789abcdef-B\n\n  # more\n  - '0123456789abcdef-C'  \n"
+CONFIG_IN_BLOCK_STYLE = """\
+---
+authentication:
+    enabled: Yes
+    api_key: "0123456789abcdef-A"
+    api_keys:
+    - 0123456789abcdef-B
+
+    # more
+    - '0123456789abcdef-C'\x20\x20
+logging:
+    log_level: info
+containers:
+    protected:\x20
+    - 100
+    - 101
+"""
+CONFIG_WITH_QUOTES = """\
+server:
+  port: "5000"
+  max_connections:
+authentication:
+  enabled: "true"
+  api_key: "0123456789abcdef-A"
+  api_keys: [0123456789abcdef-B, "0123456789abcdef-C"]
+  metrics: Open
+logging:
+  log_level: "Info"
+"""
 
 
-def check_all(command_line, tmp_path, texts):
-    """Return what --check-config says of each text, without the file's name."""
+@pytest.fixture
+def check_config(cli, tmp_path):
+    """Run --check-config on a string or bytes. In the output, FILE replaces the file's path."""
 
-    def check(number):
-        path = tmp_path / f"{number}.yaml"
-        path.write_bytes(texts[number])
-        found = command_line("--check-config", "--config", path)
-        return found.returncode, (found.stdout + found.stderr).replace(str(path), "FILE")
+    def check(content, **options):
+        path = tmp_path / "api.yaml"
+        write_file(path, content)
+        result = cli("--check-config", "--config", path, **options)
+        result.stdout = result.stdout.replace(str(path), "FILE")
+        result.stderr = result.stderr.replace(str(path), "FILE")
+        return result
 
-    with ThreadPoolExecutor(2) as pool:
-        return list(pool.map(check, range(len(texts))))
-
-
-def test_settings_as_people_write_them(command_line, tmp_path):
-    """Each changed file means the same as the first one."""
-    typed = SETTINGS.replace("  ", "    ").replace("[100, 101]", "\n    - 100\n    - 101")
-    typed = typed.replace(KEYS.replace("  ", "    "), DASHES.replace("  ", "    "))
-    texts = [SETTINGS, typed, "---\n" + SETTINGS.replace("true", "Yes").replace("INFO", "info")]
-    texts += [SETTINGS.replace("\n", "\r\n")]
-    first, *others = check_all(command_line, tmp_path, [text.encode() for text in texts])
-    assert first[0] == 0 and first[1].count("key ") == 3, first
-    assert others == [first] * 3
+    return check
 
 
-def test_settings_as_windows_and_spreadsheets_save_them(command_line, tmp_path):
-    quoted = SETTINGS.replace("5000", '"5000"').replace("true", '"true"').replace("INFO", '"Info"')
-    quoted = quoted.replace("open", "Open").replace("max_connections: 256", "max_connections:")
-    texts = [SETTINGS.encode(), quoted.encode(), SETTINGS.encode() + b"# f\xfcr uns\n"]
-    texts += [SETTINGS.replace("\n", "\r\n").encode(code) for code in ("utf-8-sig", "utf-16")]
-    texts += [b"\xfe\xff" + SETTINGS.encode("utf-16-be")]
-    first, *others = check_all(command_line, tmp_path, texts)
-    assert first[0] == 0
-    assert others == [first] * 5
+def accepted_keys(result):
+    """Return the fingerprints that a successful --check-config has printed."""
+    assert (result.returncode, result.stderr) == (0, "")
+    return re.findall(r"\b[0-9a-f]{8}\b", result.stdout)
 
 
-def test_wrong_settings_are_all_reported_at_once(command_line, tmp_path):
-    """Each line that ends in `# wrong` is reported, and no other."""
+def refused_lines(result):
+    """Return the line numbers that a failed --check-config has printed."""
+    assert (result.returncode, result.stdout) == (78, "")
+    return [int(number) for number in re.findall(r"(?m)^FILE:(\d+): \S", result.stderr)]
+
+
+@table(
+    "content",
+    {
+        "plain": CONFIG,
+        "block style": CONFIG_IN_BLOCK_STYLE,
+        "quoted and empty values": CONFIG_WITH_QUOTES,
+        "CRLF": CONFIG.replace("\n", "\r\n"),
+        "Latin-1 comment": CONFIG.encode() + b"# f\xfcr uns\n",
+        "UTF-8 with a byte order mark": CONFIG.replace("\n", "\r\n").encode("utf-8-sig"),
+        "UTF-16": CONFIG.replace("\n", "\r\n").encode("utf-16"),
+        "UTF-16 big endian": b"\xfe\xff" + CONFIG.encode("utf-16-be"),
+    },
+)
+def test_the_configuration_may_be_written_in_many_ways(check_config, content):
+    assert accepted_keys(check_config(content)) == [*map(fingerprint, [KEY_A, KEY_B, KEY_C])]
+
+
+def test_all_errors_in_the_configuration_are_reported_at_once(check_config):
     text = """\
 sever: 1  # wrong
 server:
-  port: 70000  # wrong
+  port: 65536  # wrong
   prot: 5000  # wrong
   host: nowhere  # wrong
   trusted_proxies: [1, 300.0.0.1]  # wrong
   max_connections: many  # wrong
 authentication:
-  api_key: "short-key"  # wrong
+  api_key: "fifteen-letters"  # wrong
   api_keys: [0123456789abcdef-B, "with a space in it"]  # wrong
+  read_only_keys: [sixteen-letters!]
   metrics: maybe  # wrong
   enabled: 2  # wrong
 rate_limiting:
@@ -2413,1488 +3620,1135 @@ logging:
   log_level: LOUD  # wrong
   log_file: main.log  # wrong
 containers:
-  protected: [1]  # wrong
+  protected: [99]  # wrong
   allowed: [100]
 proxmox:
   cluster: sometimes  # wrong
   max_commands: -1  # wrong
   pve_dir: "/etc\\pve"  # wrong
 """
-    ((status, said),) = check_all(command_line, tmp_path, [text.encode()])
-    expected = [i for i, line in enumerate(text.splitlines(), 1) if line.endswith("# wrong")]
-    assert [int(line) for line in re.findall(r"^FILE:(\d+): \S", said, re.MULTILINE)] == expected
-    assert status == 78 and "short-key" not in said and "a space in" not in said
+    result = check_config(text)
+    wrong = [number for number, line in enumerate(text.splitlines(), 1) if line.endswith("# wrong")]
+    assert refused_lines(result) == wrong
+    assert "fifteen-letters" not in result.stderr
+    assert "a space in" not in result.stderr
 
 
-def test_settings_that_cannot_be_read(command_line, start, tmp_path):
-    """Each text with the line that is reported, 0 for any; a reload reports the same as a start."""
-    daemon = start()
-    good = "authentication:\n  api_key: 0123456789abcdef-A\n"
-    for text, line in {
-        good + "server:\n  trusted_proxies: [a\n": 4,
-        good + 'server:\n  host: "::1\n': 4,
-        good + "server:\n  port: 1\n  port: 2\n": 5,
-        good + "server:\n  port: &a 1\n": 4,
-        good + "   metrics: open\n": 3,
-        good.replace("0123456789abcdef-A", "your-secret-api-key"): 2,
-        "server:\n  port: 5000\n": 0,
-        "": 0,
-    }.items():
-        daemon.settings.write_text(text)
-        expected = f"{daemon.settings}:" + f"{line}: " * bool(line)
-        before = daemon.log("error_log").count(expected)
-        daemon.process.send_signal(signal.SIGHUP)
-        wait_until(lambda e=expected, n=before: daemon.log("error_log").count(e) > n)
-        assert daemon.get("/routes").status == 200, "a bad file changes nothing"
-    os.rename(daemon.settings, tmp_path / "a.yaml")
-    os.mkfifo(daemon.settings)  # whoever reads it waits
-    daemon.process.send_signal(signal.SIGHUP)
-    assert daemon.get("/routes").status == 200
-    assert daemon.stop() == 0, "a stop does not wait for a reload"
-    for path in (tmp_path / "a.yaml", tmp_path / "none.yaml"):
-        found = command_line("--config", path)
-        assert found.returncode == 78 and str(path) in found.stderr
+@table(
+    "text, line",
+    {
+        "open bracket": (MINIMAL_CONFIG + "server:\n  trusted_proxies: [a\n", 4),
+        "open quote": (MINIMAL_CONFIG + 'server:\n  host: "::1\n', 4),
+        "repeated key": (MINIMAL_CONFIG + "server:\n  port: 1\n  port: 2\n", 5),
+        "anchor": (MINIMAL_CONFIG + "server:\n  port: &a 1\n", 4),
+        "indentation": (MINIMAL_CONFIG + "   metrics: open\n", 3),
+        "no list": (MINIMAL_CONFIG + "containers:\n  protected: none\n", 4),
+        "key with two roles": (MINIMAL_CONFIG + f"  read_only_keys: [{KEY_A}]\n", 3),
+        "sample key": ("authentication:\n  api_key: your-secret-api-key\n", 2),
+        "no key": ("server:\n  port: 5000\n", 1),
+        "empty": ("", 1),
+    },
+)
+def test_a_reload_of_a_bad_file_logs_the_line_and_changes_nothing(start_shared, text, line):
+    api = start_shared(logging={"log_level": "CRITICAL"})  # this does not affect the error log
+    logged = len(api.log("error_log"))
+    write_file(api.config_path, text)
+    api.reload()
+    wait_until(lambda: f"{api.config_path}:{line}: " in api.log("error_log")[logged:])
+    assert api.get("/routes").status == 200
+    assert api.get("/routes", key=KEY_A).status == 401
 
 
-def test_random_texts_are_read_as_pyyaml_reads_them(command_line, tmp_path):
-    """Keys are texts of which --check-config prints a hash."""
+def test_a_reload_applies_the_new_file_and_keeps_connections(api):
+    api.host.add(104)
+    with open_keep_alive(api) as sock:
+        api.write_config(authentication={"api_key": OTHER_KEY}, containers={"protected": [104]})
+        api.reload()
+        wait_until(lambda: api.get("/routes", key=OTHER_KEY).status == 200)
+        assert api.get("/routes").status == 401
+        assert_error(change(api, "set", key=OTHER_KEY), 403, "nothing_done")
+        api.send(sock, "GET", "/routes", key=OTHER_KEY)
+        assert read_response(sock).status == 200
+
+
+def test_a_reload_that_hangs_blocks_neither_requests_nor_a_stop(api):
+    make_hang(api.config_path)
+    api.reload()
+    assert api.get("/routes").status == 200
+    assert api.stop() == 0
+
+
+@table("exists", {"empty": True, "missing": False})
+def test_the_daemon_does_not_start_without_a_configuration(cli, tmp_path, exists):
+    path = tmp_path / "api.yaml"
+    if exists:
+        path.touch()
+    result = cli("--config", path)
+    assert (result.returncode, result.stderr) == (78, Mentions(path))
+
+
+def test_random_strings_are_read_as_pyyaml_reads_them(check_config):
+    """The strings are API keys, because --check-config prints their fingerprints."""
     yaml = pytest.importorskip("yaml")
-    chance, rows = random.Random(26), []
-    pieces = r"""# '' \" \\ \x41 \u0042 \/ a Z9 - : , ] { ' " & * ! % @ | >"""
-    while len(rows) < 150:
-        text = "".join(chance.choices(pieces.split(), k=14)) + "0123456789abcdef"
-        row = "    - " + chance.choice(["{}", "'{}'", '"{}"', "{}  # {}", '"{}" #']).format(
-            text, text
-        )
+    generator = random.Random(26)
+    pieces = ["''", '\\"', "\\\\", "\\x41", "\\u0042", "\\/", "a", "Z9", *"#-:,]{'\"&*!%@|>"]
+    styles = ["{0}", "'{0}'", '"{0}"', "{0}  # {0}", '"{0}" #']
+    keys = {}
+    while len(keys) < 150:
+        text = "".join(generator.choices(pieces, k=14)) + "0123456789abcdef"
+        line = "    - " + generator.choice(styles).format(text)
         with contextlib.suppress(yaml.YAMLError):
-            (value,) = yaml.safe_load(row)
+            (value,) = yaml.safe_load(line)
             if isinstance(value, str) and re.fullmatch("[!-~]{16,}", value):
-                rows.append((row, hashlib.sha256(value.encode()).hexdigest()[:8]))
-    text = "authentication:\n  api_keys:\n" + "\n".join(row for row, _ in rows)
-    ((status, said),) = check_all(command_line, tmp_path, [text.encode()])
-    assert status == 0, said
-    found = re.findall(r"\bkey ([0-9a-f]{8})\b", said)
-    assert [(row, each) for (row, _), each in zip(rows, found)] == rows
+                keys[line] = fingerprint(value)
+    found = accepted_keys(check_config("authentication:\n  api_keys:\n" + "\n".join(keys)))
+    assert dict(zip(keys, found)) == keys
 
 
-def test_the_sample_settings(command_line, tmp_path):
+def test_the_sample_configuration_only_lacks_a_key(check_config):
     text = (HERE / "lxc_autoscale_api.yaml").read_text()
-    good = text.replace("your-secret-api-key", "0123456789abcdef-A")
-    found = check_all(command_line, tmp_path, [text.encode(), good.encode()])
-    assert [status for status, _ in found] == [78, 0], found
+    assert len(refused_lines(check_config(text))) == 1
+    with_key = text.replace("your-secret-api-key", KEY_A)
+    assert accepted_keys(check_config(with_key)) == [fingerprint(KEY_A)]
 
 
-def test_a_key_may_come_as_a_credential(command_line, tmp_path):
-    (tmp_path / "api_key").write_text("0123456789abcdef-A\n")
-    (tmp_path / "a.yaml").write_text("server:\n  port: 5000\n")
-    check = ("--check-config", "--config", tmp_path / "a.yaml")
-    found = command_line(*check, CREDENTIALS_DIRECTORY=str(tmp_path))
-    print_of_key = hashlib.sha256(b"0123456789abcdef-A").hexdigest()[:8]
-    assert found.returncode == 0 and print_of_key in found.stdout
-    (tmp_path / "a.yaml").write_text("authentication:\n  api_keys: [0123456789abcdef-B]\n")
-    found = command_line(*check, CREDENTIALS_DIRECTORY=str(tmp_path))
-    assert found.stdout.count("key ") == 1 and print_of_key not in found.stdout
+@table(
+    "text, key",
+    {
+        "no key in the file": ("server:\n  port: 5000\n", KEY_A),
+        "the file takes precedence": (f"authentication:\n  api_keys: [{KEY_B}]\n", KEY_B),
+    },
+)
+def test_the_key_may_be_a_systemd_credential(check_config, tmp_path, text, key):
+    (tmp_path / "api_key").write_text(KEY_A + "\n")
+    result = check_config(text, environment={"CREDENTIALS_DIRECTORY": str(tmp_path)})
+    assert accepted_keys(result) == [fingerprint(key)]
 
 
-def test_other_options(command_line):
-    assert re.fullmatch(r"lxc_autoscale_api \d+\.\d+\.\d+\n", command_line("--version").stdout)
-    assert "--check-config" in command_line("--help").stdout
-    assert command_line("--none").returncode == 2
+# The command line
 
 
-def test_the_health_option(api, command_line, tmp_path):
-    found = command_line("--health", "--config", api.settings)
-    assert (found.returncode, found.stdout) == (0, f"http://127.0.0.1:{api.port}\n")
-    other = tmp_path / "a.yaml"
-    with socket.create_server(("127.0.0.1", free_port())) as server, ThreadPoolExecutor(1) as pool:
-        port = server.getsockname()[1]
-        other.write_text(api.settings.read_text().replace(str(api.port), str(port)))
-        found = pool.submit(command_line, "--health", "--config", other)
+def test_the_version_option(cli):
+    result = cli("--version")
+    assert (result.returncode, result.stdout) == (0, Matches(r"lxc_autoscale_api \d+\.\d+\.\d+\n"))
+
+
+def test_the_help_option(cli):
+    result = cli("--help")
+    options = Mentions("--config", "--check-config", "--health", "--version")
+    assert (result.returncode, result.stdout) == (0, options)
+
+
+def test_an_unknown_option_is_a_usage_error(cli):
+    assert cli("--none").returncode == 2
+
+
+def test_the_health_option_prints_the_address_of_a_healthy_daemon(api, cli):
+    result = cli("--health", "--config", api.config_path)
+    assert (result.returncode, result.stdout) == (0, f"http://127.0.0.1:{api.port}\n")
+
+
+def test_the_health_option_fails_if_nothing_listens(api, cli):
+    api.stop(signal.SIGKILL)
+    result = cli("--health", "--config", api.config_path)
+    assert (result.returncode, result.stderr) == (1, TEXT)
+    assert "Traceback" not in result.stderr
+
+
+def test_the_health_option_fails_if_another_program_responds(api, cli):
+    api.stop(signal.SIGKILL)
+    with socket.create_server(("127.0.0.1", api.port)) as server:
+        server.settimeout(60)
+        check = api.background(cli, "--health", "--config", api.config_path)
         with server.accept()[0] as sock:
             sock.sendall(b"HTTP/1.1 200 OK\r\nServer: nginx\r\nContent-Length: 0\r\n\r\n")
-            assert found.result().returncode == 1 and "another program" in found.result().stderr
-    assert command_line("--health", "--config", other).returncode == 1, "nobody listens there"
+            result = check.result()
+    assert (result.returncode, result.stderr) == (1, TEXT)
+    assert "Traceback" not in result.stderr
 
 
-def test_a_reload(start):
-    daemon = start(logging={"log_level": "CRITICAL"})  # errors are in their own log all the same
-    vm_id = daemon.host.add()
-    text = daemon.settings.read_text()
-    new_key = "another-key-0123456789"
-    with daemon.connect() as kept:
-        kept.sendall(framed("GET /none HTTP/1.1").replace(b"close", b"keep-alive"))
-        assert b"404" in kept.recv(65536)
-        new = text.replace(KEY, new_key) + f"containers:\n  protected: [{vm_id}]\n"
-        daemon.settings.write_text(new)
-        daemon.process.send_signal(signal.SIGHUP)
-        wait_until(lambda: daemon.get("/routes", key=new_key).status == 200)
-        assert daemon.get("/routes").status == 401
-        assert daemon.post("/scale/cores", new_key, vm_id=vm_id, cores=3).status == 403
-        kept.sendall(framed("GET /routes HTTP/1.1").replace(KEY.encode(), new_key.encode()))
-        assert b" 200 " in kept.recv(65536), "a reload closes no connection"
-    daemon.settings.write_text(text + "containers:\n  protected: none\n")
-    daemon.process.send_signal(signal.SIGHUP)
-    line = text.count("\n") + 2
-    wait_until(lambda: f"{daemon.settings}:{line}: " in daemon.log("error_log"))
-    assert daemon.get("/routes", key=new_key).status == 200
-
-
-# Which commands a request leads to
-
-# Each request that changes a container, and below it the commands that it leads to. After a # is
-# how the container was before, and a number is the answer's status, if that is not 200.
-COMMANDS = r"""
-POST /scale/cores cores=4
-    pct set 104 --cores 4
-POST /scale/cores cores=4  # running ha=started
-    pct set 104 --cores 4
-POST /scale/ram memory=900
-    pct set 104 --memory 900
-POST /scale/ram memory=900 swap=0  # running
-    pct set 104 --memory 900 --swap 0
-POST /scale/storage/increase disk_size=5  # running
-    pct resize 104 rootfs +5G
-POST /scale/storage/increase disk_size=5 disk=mp0  # mp0=a:b,size=4G
-    pct resize 104 mp0 +5G
-POST /scale/storage/increase disk_size=5 current_size=8
-    pct resize 104 rootfs 13G
-POST /scale/storage/increase disk_size=5 current_size=8.5  # rootfs=a:b,size=8704M
-    pct resize 104 rootfs 14155776K
-POST /snapshot/create snapshot_name=new
-    pct snapshot 104 new
-POST /snapshot/create snapshot_name=new description='$HOME; `id` "x"\n'"'"'\'  # running
-    pct snapshot 104 new --description '$HOME; `id` "x"\n'"'"'\'
-POST /snapshot/rollback snapshot_name=old
-    pct rollback 104 old
-POST /snapshot/rollback snapshot_name=old  # running
-    pct rollback 104 old --start 1
-POST /snapshot/rollback snapshot_name=old  # running ha=started
-    ha-manager crm-command stop ct:104 0
-    pct rollback 104 old --start 1
-    ha-manager set ct:104 --state started
-DELETE /snapshot/delete snapshot_name=old
-    pct delsnapshot 104 old
-POST /clone/create new_vm_id=105 new_vm_name=my_web
-    pct clone 104 105 --hostname my-web
-    pct start 105
-POST /clone/create new_vm_id=105 new_vm_name=web start=no  # running
-    pct snapshot 104 autoscale_clone_
-    pct clone 104 105 --hostname web --snapname autoscale_clone_
-    pct delsnapshot 104 autoscale_clone_
-POST /clone/create new_vm_id=105 new_vm_name=web start=no storage=second full=yes  # template=1
-    pct clone 104 105 --hostname web --storage second --full 1
-POST /clone/create new_vm_id=105 new_vm_name=web ip=dhcp  # net0=name=eth0,ip=192.0.2.4/24,gw=::
-    pct clone 104 105 --hostname web
-    pct set 105 --net0 name=eth0,ip=dhcp
-    pct start 105
-POST /clone/create new_vm_id=105 new_vm_name=web ip=192.0.2.4/24 gateway=192.0.2.1 start=yes
-    pct clone 104 105 --hostname web
-    pct set 105 --net0 name=eth0,hwaddr=02:00:00:00:00:01,ip=192.0.2.4/24,gw=192.0.2.1
-    pct start 105
-POST /clone/create new_vm_id=105 new_vm_name=web ip=fd00::4/64 gateway=fd00::1 start=yes
-    pct clone 104 105 --hostname web
-    pct set 105 --net0 name=eth0,hwaddr=02:00:00:00:00:01,ip=dhcp,ip6=fd00::4/64,gw6=fd00::1
-    pct start 105
-POST /clone/create new_vm_id=105 new_vm_name=x ip=fd00::5/64 start=no  # net0=name=a,ip=::/0,gw=::
-    pct clone 104 105 --hostname x
-    pct set 105 --net0 name=a,ip6=fd00::5/64
-DELETE /clone/delete
-    pct destroy 104 --force 1
-DELETE /clone/delete  # running
-    pct destroy 104 --force 1
-POST /power/start
-    pct start 104
-POST /power/start  # running
-POST /power/start  # ha=stopped
-    ha-manager set ct:104 --state started
-POST /power/stop
-POST /power/stop  # running
-    pct stop 104
-POST /power/stop  # running lock=backup
-    pct stop 104
-    409
-POST /power/stop  # running ha=started
-    ha-manager crm-command stop ct:104 0
-POST /power/shutdown  # running
-    pct shutdown 104 --timeout 60 --forceStop 0
-POST /power/shutdown timeout=7  # running
-    pct shutdown 104 --timeout 7 --forceStop 0
-POST /power/shutdown  # running ha=started
-    ha-manager crm-command stop ct:104 60
-POST /power/shutdown timeout=7  # running ha=started
-    ha-manager crm-command stop ct:104 7
-POST /power/reboot  # running
-    pct reboot 104 --timeout 60
-POST /power/reboot timeout=7  # running ha=started
-    pct reboot 104 --timeout 7
-POST /power/reboot  # running lock=backup
-    409
-POST /power/reboot
-    pct reboot 104 --timeout 60
-    409
-"""
-
-
-def commands_of_all_changes(daemon, node):
-    """Ask for all that is in COMMANDS, and return the same text with what really ran."""
-    requests, ids = re.findall(r"(?m)^\S.*", COMMANDS), []
-    for request in requests:
-        there = dict(word.partition("=")[::2] for word in request.partition("#")[2].split())
-        ha = there.pop("ha", None)
-        there = {"net0": "name=eth0,hwaddr=02:00:00:00:00:01,ip=dhcp", **there}
-        there.update(node=node, running="running" in there)
-        ids.append(add_with_snapshot(daemon, **there))
-        if ha:
-            put_under_ha(daemon.host.folder, ids[-1], ha, ha)
-
-    def ask(request, vm_id):
-        method, path, *words = shlex.split(request.replace("=105", f"={vm_id + 1000}"), True)
-        body = dict(word.replace("\\n", "\n").split("=", 1) for word in words)
-        return daemon.ask(method, path, {"vm_id": vm_id, **body}).status
-
-    with ThreadPoolExecutor(8) as pool:
-        statuses = list(pool.map(ask, requests, ids))
-    calls, found = [call for call in daemon.host.calls() if call[1] == node], "\n"
-    for request, vm_id, status in zip(requests, ids, statuses):
-        names = {str(vm_id), f"ct:{vm_id}", str(vm_id + 1000)}
-        lines = changes_in(call for call in calls if names & {*call[2]})
-        lines += [str(status)] if status != 200 else []
-        text = "".join("    " + line.replace("\n", "\\n") + "\n" for line in lines)
-        text = re.sub(rf"\b{vm_id + 1000}\b", "105", re.sub(rf"\b{vm_id}\b", "104", text))
-        found += f"{request}\n" + re.sub("(autoscale_clone_)[0-9a-f]{8}", r"\1", text)
-    return found
-
-
-@beside_the_others
-def test_the_commands_of_each_change(start):
-    """On this node, and on another one, with the words that reach it."""
-    daemon = start(nodes=("pve1", "pve2"))
-    for node in ("pve1", "pve2"):
-        assert commands_of_all_changes(daemon, node) == COMMANDS, node
-    environment = {"LC_ALL": "C.UTF-8", "PATH": f"{daemon.host.folder}/bin", "umask": "0o22"}
-    assert [call for call in daemon.host.calls() if call[3] != environment] == []
-    assert os.listdir(daemon.host.folder / "tmp") == [], "nothing is left on the other node"
-
-
-# A cluster: containers of other nodes
-
-NODES = ("pve1", "pve2", "pve3", "pve4")
-
-
-@pytest.fixture(scope="module")
-def cluster(start):
-    """The daemon on pve1; pve3 is offline."""
-    daemon = start(nodes=NODES)
-    daemon.host.write_members(NODES, offline=["pve3"])
-    write(f"{daemon.host.pve}/corosync.conf", "totem {\n}\n")
-    write(f"{daemon.host.pve}/nodes/pve2/ssh_known_hosts", "pve2 ssh-rsa …\n")  # since VE 8.2
-    return daemon
-
-
-def test_containers_of_all_nodes_are_listed_from_files(cluster):
-    host, now = cluster.host, int(time.time())
-    here, there = host.add(running=True), host.add(node="pve2", cpulimit=1)
-    old = host.add(node="pve2")
-    lost = host.add(node="pve3")
-    traffic = (11, 12, 13, 14)
-    use = (2, 0.25, 2147483648, 524288000, 8589934592, 1073741824, *traffic)
-    pressure = (1.5, 0, 2.5, 0, 3.5, 0)
-    broadcast(
-        host,
-        (there, 600, "ct", "running", 0, now, *use, 600000000, *pressure),
-        (old, 0, "ct", "stopped", "U", now, 2, "U", *use[2:]),
-        (lost, 600, "ct", "running", 0, now - 3600, *use),
-        (there, 0, "ct", "stopped", "U", now - 40, 2, "U", *use[2:]),  # before an upgrade
-        (here, 0, "ct", "stopped", "U", now - 9, 2, "U", *use[2:]),  # it has just started
-        (f"{there}:x", "damaged", "ct", "running", 0, now + 9, *use),
-    )
-    rows = {row["vm_id"]: row for row in cluster.get("/resource/vm/list").body["data"]}
-    found = [(rows[i]["node"], rows[i]["status"], rows[i]["uptime"]) for i in (there, old, lost)]
-    assert found == [("pve2", "running", 600), ("pve2", "stopped", 0), ("pve3", None, None)]
-    assert facts(rows[here], "node status disk_used") == "pve1 running None"
-    reply = cluster.get(f"/resource/vm/status?vm_id={there}")
-    data = reply.body["data"]
-    assert [data[name] for name in ("node", "status", "uptime")] == ["pve2", "running", 600]
-    names = "cpu cpu_usage memory memory_used swap disk disk_used"
-    assert facts(data, names) == "2 50 2048 500 512 8 1", "a quarter of two, and one is allowed"
-    names = ("network_in", "network_out", "disk_read", "disk_write")
-    assert tuple(data[name] for name in names) == traffic
-    assert data["pressure"] == {"cpu": 1.5, "io": 2.5, "memory": 3.5}
-    assert (data["swap_used"], data["memory_shared"], data["addresses"]) == (None, None, None)
-    assert cluster.get(f"/resource/vm/config?vm_id={lost}").body["data"]["cores"] == 2
-    assert cluster.calls(there, every=True) == []
-
-
-def test_a_cluster_and_its_nodes(cluster):
-    data = cluster.get("/resource/cluster/status").body["data"]
-    assert (data["cluster"], data["quorate"]) == ("lab", True)
-    found = [facts(row, "name online local") for row in data["nodes"]]
-    assert found == ["pve1 True True", "pve2 True False", "pve3 False False", "pve4 True False"]
-    cpus, vm_id = os.cpu_count() + 1, cluster.host.add(node="pve2")
-    use = (0.2, cpus, 0.25, 0, 1 << 35, 1 << 33, 0, 0, 100 << 30, 1 << 30)
-    broadcast(cluster.host, nodes={"pve2": (864000, "", int(time.time()), *use)})
-    conf = cluster.get(f"/resource/vm/config?vm_id={vm_id}").body["data"]
-    assert conf["limits"]["cores"]["max"] == cpus, "those of its node"
-    node = cluster.get("/resource/node/status?node_name=pve2").body["data"]
-    assert (node["node"], node["cpu_usage"], node["cpu_count"]) == ("pve2", 25, os.cpu_count())
-    assert (node["disk_total"], node["disk_used"], len(node["load_average"])) == (100, 1, 3)
-    assert 0 < node["memory_used"] < node["memory_total"] and node["uptime"] > 0
-    assert cluster.get("/resource/node/status?node_name=pve3").status == 503
-    (cluster.host.folder / "faults/ssh.pve4").write_text("ssh: connect to host: No route to host")
-    assert cluster.get("/resource/node/status?node_name=pve4").status == 503
-    (cluster.host.folder / "faults/ssh.pve4").unlink()
-    assert cluster.get("/resource/node/status?node_name=pve5").status == 404
-
-
-def test_what_pct_says_on_another_node(cluster):
-    vm_id = cluster.host.add(node="pve2")
-    cluster.fault("set", vm_id, exit=255, stdout="vm 1 - a\n", stderr="CT is locked (fstrim)\n")
-    reply = change(cluster, "set", vm_id)
-    assert (reply.status, reply.body["outcome"]) == (409, "nothing_done")
-    assert "fstrim" in reply.body["error"]
-    cluster.fault("resize", vm_id, exit=-9)
-    assert change(cluster, "resize", vm_id).body["outcome"] == "unknown", "its task may go on"
-
-
-def test_memory_in_use_on_another_node_counts(cluster):
-    vm_id = cluster.host.add(node="pve2", running=True, swap=0)
-    for memory, status in ((400, 409), (1024, 200)):
-        reply = cluster.post("/scale/ram", vm_id=vm_id, memory=memory)
-        assert reply.status == status, reply.body
-
-
-def test_an_address_in_use_on_another_node(cluster):
-    """The nodes are asked, as their broadcasts may be old; one that is offline may run it."""
-    rows = [(71, "pve2", True, False), (72, "pve2", False, True), (73, "pve3", False, False)]
-    for last, node, running, started in rows:
-        cluster.host.add(node=node, running=running, net0=NET.format(last))
-        reply = change(cluster, "clone", cluster.host.add(), ip=f"192.0.2.{last}/24")
-        assert (reply.status, reply.body["data"]["started"]) == (200, started), reply.body
-
-
-def test_nodes_that_cannot_be_reached(cluster):
-    host = cluster.host
-    offline, there = host.add(node="pve3"), host.add(node="pve4")
-    fault = host.folder / "faults/ssh.pve4"
-    reply = change(cluster, "set", offline)
-    assert (reply.status, reply.body["outcome"]) == (503, "nothing_done")
-    assert "pve3" in reply.body["error"]
-    closed = "kex_exchange_identification: Connection closed by remote host"
-    for text in ("ssh: connect to host 192.0.2.14 port 22: No route to host", closed):
-        fault.write_text(text)
-        reply = change(cluster, "set", there)
-        assert (reply.status, reply.body["outcome"]) == (503, "nothing_done"), reply.body
-        assert "pve4" in reply.body["error"] and text in reply.body["details"]
-
-    fault.write_text("breaks")
-    with ThreadPoolExecutor(1) as pool, cluster.held("set", there) as begun:
-        lost = pool.submit(change, cluster, "set", there)
-        begun()
-        fault.unlink()
-        assert lost.result().body["outcome"] == "unknown", lost.result().body
-        assert "Retry-After" not in lost.result().headers
-    wait_until(lambda: host.conf(there, "pve4")["cores"] == "1")
-    with ThreadPoolExecutor(1) as pool:
-        with cluster.held("resize", there) as begun:
-            reply = pool.submit(change, cluster, "resize", there)
-            begun()
-            fault.write_text(closed)
-            before = len(host.calls())
-        wait_until(lambda: len(host.calls()) > before)
-        fault.unlink()
-        assert reply.result().status == 200, "it looks again"
-
-
-def test_a_node_whose_files_hang(start):
-    daemon = start(nodes=NODES, proxmox={"read_timeout_seconds": 1})
-    (daemon.host.folder / "faults/ssh.pve2").write_text("hangs")
-    reply = change(daemon, "set", daemon.host.add(node="pve2"))
-    assert (reply.status, reply.body["outcome"]) == (503, "nothing_done"), reply.body
-    assert "pve2" in reply.body["error"] and reply.headers["Retry-After"]
-    assert 'api_commands_total{command="grep",result="timeout"} 1\n' in daemon.get("/metrics").body
-    path, waits = "/resource/node/status?node_name=", daemon.host.folder / "faults/ssh.pve3"
-    waits.write_text("waits")
-    with ThreadPoolExecutor(20) as pool:
-        replies = [pool.submit(daemon.get, path + "pve3") for _ in range(20)]
-        assert daemon.get(path + "pve4").status == 200, "others need not wait"
-        assert 0 < str(daemon.host.calls()).count("HostKeyAlias=pve3") <= 8, "sshd drops many"
-        waits.unlink()
-    assert {reply.result().status for reply in replies} <= {200, 503}
-
-
-@pytest.mark.parametrize("command", ["set", "start"])
-def test_a_container_that_migrates_while_its_change_begins(cluster, command):
-    vm_id = cluster.host.add()
-    text = f"Configuration file 'nodes/pve1/lxc/{vm_id}.conf' does not exist\n"
-    with ThreadPoolExecutor(1) as pool, cluster.held(command, vm_id, exit=2, stderr=text) as begun:
-        reply = pool.submit(change, cluster, command, vm_id)
-        begun()
-        os.rename(cluster.host.path(vm_id), cluster.host.path(vm_id, "pve2"))
-    reply = reply.result()
-    assert (reply.status, reply.body["outcome"]) == (503, "nothing_done"), reply.body
-    assert change(cluster, command, vm_id).status == 200
-
-
-def test_without_quorum_containers_can_only_be_stopped(cluster):
-    vm_id = cluster.host.add()
-    try:
-        for nodes in (NODES, ()):  # none are listed if corosync does not run
-            cluster.host.write_members(nodes, quorate=0, offline=NODES[1:])
-            reply = change(cluster, "set", vm_id)
-            assert (reply.status, reply.body["outcome"]) == (503, "nothing_done")
-            assert "quorum" in reply.body["error"] and cluster.calls(vm_id) == []
-            for command in ("stop", "shutdown"):
-                assert change(cluster, command, cluster.host.add(running=True)).status == 200
-            assert cluster.get(f"/resource/vm/config?vm_id={vm_id}").status == 200
-            status = cluster.get("/resource/cluster/status").body["data"]
-            assert status["quorate"] is False
-            assert [row["name"] for row in status["nodes"] if not row["online"]] == [*NODES[1:]]
-    finally:
-        cluster.host.write_members(NODES, offline=["pve3"])
-
-
-def test_a_daemon_may_keep_to_its_own_node(start):
-    daemon = start(nodes=NODES, proxmox={"cluster": "off"})
-    here, there = daemon.host.add(), daemon.host.add(node="pve2")
-    assert change(daemon, "set", here).status == 200
-    assert change(daemon, "set", there).body["outcome"] == "nothing_done"
-    rows = daemon.get("/resource/vm/list").body["data"]
-    assert [row["vm_id"] for row in rows] == [here]
+def test_a_port_that_is_in_use_lets_systemd_try_again(api, cli):
+    result = cli("--config", api.config_path)
+    assert (result.returncode, result.stderr) == (1, Mentions(api.port))
 
 
 # TLS
 
+Certificate = namedtuple("Certificate", "pem key")
 
-@pytest.fixture(scope="module")
-def certificates(tmp_path_factory):
-    """Two certificates for localhost as (certificate, key)."""
+
+def make_certificate(directory, name="localhost"):
+    """Create a self-signed certificate for localhost, in NAME.pem and NAME.key."""
     if not shutil.which("openssl"):
-        pytest.skip("needs the openssl command")
-    folder = tmp_path_factory.mktemp("tls")
-    pairs = [(f"{folder}/{name}.pem", f"{folder}/{name}.key") for name in ("old", "new")]
-    for certificate, key in pairs:
-        line = "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:prime256v1 -nodes -days 9"
-        names = ["-subj", "/CN=localhost", "-addext", "subjectAltName=DNS:localhost"]
-        run([*line.split(), *names, "-out", certificate, "-keyout", key])
-    return pairs
+        pytest.skip("needs openssl")
+    certificate = Certificate(f"{directory}/{name}.pem", f"{directory}/{name}.key")
+    command = shlex.split(
+        "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:prime256v1 -nodes -days 9"
+        " -addext subjectAltName=DNS:localhost"
+    )
+    command += ["-subj", f"/CN={name}", "-out", certificate.pem, "-keyout", certificate.key]
+    subprocess.run(command, check=True, capture_output=True)
+    return certificate
 
 
-def test_tls(start, certificates):
-    (certificate, key), new = certificates
-    tls = {"tls_certificate": certificate, "tls_key": key}
-    daemon = start(server=tls, limits={"CERTIFICATE_SECONDS": 0.5, "FILE_SECONDS": 0.5})
-    assert daemon.get("/routes").status == 200, "this host needs no TLS"
-    daemon.context = ssl.create_default_context(cafile=certificate)
-    daemon.context.load_verify_locations(new[0])
-    vm_id = daemon.host.add()
-    assert change(daemon, "set", vm_id).status == 200
-    text = daemon.raw(framed("GET /none HTTP/1.1"))
-    assert statuses(text) == [404]
-    with daemon.connect() as sock:
+@pytest.fixture
+def certificate(tmp_path):
+    return make_certificate(tmp_path)
+
+
+def tls_settings(certificate):
+    return {"tls_certificate": certificate.pem, "tls_key": certificate.key}
+
+
+def tls_client(api, *certificates):
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    for certificate in certificates:
+        context.load_verify_locations(certificate.pem)
+    return api.client(tls=context)
+
+
+def test_one_port_serves_tls_and_plain_http_for_this_host(start, certificate):
+    api = start(server=tls_settings(certificate))
+    api.host.add(104)
+    client = tls_client(api, certificate)
+    assert_success(change(client, "set"), "CPU cores set to 1 for VM 104")
+    assert statuses(client.exchange(raw_request("GET /none HTTP/1.1"))) == [404]
+    with client.connect() as sock:
         assert sock.version() in ("TLSv1.2", "TLSv1.3")
-        serial = sock.getpeercert()["serialNumber"]
-        os.rename(key, f"{key}.old")
-        os.mkfifo(key)  # /etc/pve hangs for a while
-        wait_until(lambda: "the old certificate stays" in daemon.log("error_log"))
-        os.unlink(key)
-        for path, renewed in zip((certificate, key), new):
-            shutil.copy(renewed, path)
-
-        def renewed():
-            with daemon.connect() as other:
-                return other.getpeercert()["serialNumber"] != serial
-
-        wait_until(renewed)
-        sock.sendall(framed("GET /routes HTTP/1.1"))
-        assert b" 200 " in sock.recv(65536), "the old connection stays"
+    assert api.get("/routes").status == 200
 
 
-def test_the_health_option_with_tls(start, certificates, command_line):
-    certificate, key = certificates[1]
-    daemon = start(server={"tls_certificate": certificate, "tls_key": key})
-    found = command_line("--health", "--config", daemon.settings)
-    assert (found.returncode, found.stdout) == (0, f"https://127.0.0.1:{daemon.port}\n")
+def test_a_renewed_certificate_is_used_for_new_connections(start, certificate, tmp_path):
+    constants = {"CERTIFICATE_SECONDS": 0.1, "FILE_SECONDS": 1}
+    api = start(server=tls_settings(certificate), constants=constants)
+    renewed = make_certificate(tmp_path, "renewed")
+    client = tls_client(api, certificate, renewed)
+
+    def served_name():
+        with client.connect() as sock:
+            return sock.getpeercert()["subject"][0][0][1]
+
+    with open_keep_alive(client) as old_connection:
+        os.mkfifo(tmp_path / "fifo")
+        os.rename(tmp_path / "fifo", certificate.key)  # as if /etc/pve hung for a while
+        wait_until(lambda: api.log("error_log") == Mentions("certificate"))
+        assert served_name() == "localhost"
+        os.rename(renewed.pem, certificate.pem)
+        os.rename(renewed.key, certificate.key)
+        wait_until(lambda: served_name() == "renewed")
+        client.send(old_connection, "GET", "/routes")
+        assert read_response(old_connection).status == 200
 
 
-def test_a_certificate_that_cannot_be_used(certificates, command_line, tmp_path):
-    certificate, key = certificates[1]
-    good = "authentication:\n  api_key: 0123456789abcdef-A\n"
-    good += "server:\n  tls_certificate: {}\n  tls_key: {}\n"
-    pairs = [(certificate, certificate), (key, key), (certificate, tmp_path / "none"), ('""', key)]
-    texts = [good.format(*pair).encode() for pair in pairs]
-    for pair, (status, said) in zip(pairs, check_all(command_line, tmp_path, texts)):
-        assert status == 78 and re.match("FILE:[345]: ", said), (pair, said)
-    os.mkfifo(tmp_path / "hangs")  # like /etc/pve at boot, so systemd must try again
-    (tmp_path / "a.yaml").write_text(good.format(tmp_path / "hangs", key))
-    limits = {"FILE_SECONDS": 0.5}
-    assert command_line("--config", tmp_path / "a.yaml", limits=limits).returncode == 1
+def test_the_health_option_prints_an_https_address(start, certificate, cli):
+    api = start(server=tls_settings(certificate))
+    result = cli("--health", "--config", api.config_path)
+    assert (result.returncode, result.stdout) == (0, f"https://127.0.0.1:{api.port}\n")
 
 
-# Systemd
+def tls_config(certificate_path, key_path):
+    settings = f'server:\n  tls_certificate: "{certificate_path}"\n  tls_key: "{key_path}"\n'
+    return MINIMAL_CONFIG + settings
 
 
-def test_the_released_unit_starts_a_module_that_was_copied_in_alone(start, tmp_path):
-    """With the messages that Type=notify and WatchdogSec= expect."""
+@table(
+    "pem, key",
+    {
+        "two certificates": ("localhost.pem", "localhost.pem"),
+        "two keys": ("localhost.key", "localhost.key"),
+        "missing key": ("localhost.pem", "none"),
+        "only a key": (None, "localhost.key"),
+    },
+)
+@pytest.mark.usefixtures("certificate")
+def test_an_unusable_certificate_is_a_configuration_error(check_config, tmp_path, pem, key):
+    result = check_config(tls_config(tmp_path / pem if pem else "", tmp_path / key))
+    assert refused_lines(result) in ([3], [4], [5])
+
+
+def test_a_certificate_that_hangs_lets_systemd_try_again(cli, certificate, tmp_path):
+    make_hang(Path(certificate.pem))
+    (tmp_path / "api.yaml").write_text(tls_config(*certificate))
+    result = cli("--config", tmp_path / "api.yaml", constants={"FILE_SECONDS": 0.1})
+    assert result.returncode == 1
+    assert "Traceback" not in result.stderr
+
+
+# systemd
+
+
+class ServiceManager:
+    """Receives the daemon's sd_notify messages."""
+
+    def __init__(self, sock):
+        name = f"test-systemd-{os.urandom(8).hex()}"
+        sock.bind(f"\0{name}")
+        self.sock = sock
+        self.environment = {"NOTIFY_SOCKET": f"@{name}", "WATCHDOG_USEC": "1500000"}
+
+    def receive(self, seconds=60):
+        self.sock.settimeout(seconds)
+        return self.sock.recv(4096).decode()
+
+    def next_state(self):
+        """Return the next message that is not for the watchdog."""
+        for _ in range(100):
+            if (message := self.receive()) != "WATCHDOG=1":
+                return message
+        raise AssertionError("the daemon only feeds the watchdog")
+
+
+@pytest.fixture
+def systemd():
+    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as sock:
+        yield ServiceManager(sock)
+
+
+def test_the_unit_of_an_earlier_release_starts_the_module_on_its_own(start, tmp_path):
+    """That unit imports `main` from a directory that contains only the module."""
     shutil.copy(MODULE, tmp_path)
-    line = [sys.executable, "-Ic", IMPORT.format(str(tmp_path), {}), str(tmp_path / MODULE.name)]
-    host = Host(tmp_path / "host")
-    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as manager:
-        manager.bind(str(tmp_path / "notify"))
-        manager.settimeout(60)
-
-        def message(word):
-            for _ in range(60):  # of which most are WATCHDOG=1
-                text = manager.recv(4096).decode()
-                if word in text.splitlines():
-                    return text
-            raise AssertionError(f"no {word}")
-
-        env = {"NOTIFY_SOCKET": str(tmp_path / "notify"), "WATCHDOG_USEC": "1500000"}
-        daemon = start(host=host, env=env, line=[*line, "--config", f"{host.folder}/api.yaml"])
-        message("READY=1")
-        message("WATCHDOG=1")
-        message("WATCHDOG=1")
-        daemon.process.send_signal(signal.SIGHUP)
-        assert "MONOTONIC_USEC=" in message("RELOADING=1")
-        message("READY=1")
-        daemon.settings.write_text("server:\n")
-        daemon.process.send_signal(signal.SIGHUP)
-        message("RELOADING=1")
-        message("READY=1")
-        daemon.process.terminate()
-        message("STOPPING=1")
-        assert daemon.stop() == 0
+    code = (
+        f"import sys; del sys.argv[0]; sys.path.append({str(tmp_path)!r}); "
+        "from lxc_autoscale_api import main; sys.exit(main())"
+    )
+    api = start(command=[sys.executable, "-Ic", code, tmp_path / MODULE.name])
+    assert api.get("/routes").status == 200
 
 
-class Code(str):
-    """A value in `limits` that is an expression."""
-
-    __repr__ = str.__str__
-
-
-@beside_the_others
-def test_systemd_is_told_that_nothing_answers(start, tmp_path):
-    """The first connection keeps the thread that accepts them from going on."""
-    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as manager:
-        manager.bind(str(tmp_path / "notify"))
-        manager.settimeout(6)
-        env = {"NOTIFY_SOCKET": str(tmp_path / "notify"), "WATCHDOG_USEC": "9000000"}
-        start(env=env, limits={"counted_as": Code("lambda address: __import__('time').sleep(99)")})
-        with pytest.raises(socket.timeout):
-            for _ in range(99):
-                manager.recv(4096)
+def test_systemd_is_told_of_start_reload_and_stop(start, systemd):
+    api = start(environment=systemd.environment)
+    assert systemd.next_state() == "READY=1"
+    for text in (api.config_path.read_text(), "server:\n"):  # a failed reload also ends
+        write_file(api.config_path, text)
+        api.reload()
+        assert systemd.next_state() == Matches(r"RELOADING=1\nMONOTONIC_USEC=\d+")
+        assert systemd.next_state() == "READY=1"
+    api.process.terminate()
+    assert systemd.next_state() == "STOPPING=1"
+    assert api.process.wait(60) == 0
 
 
-def test_a_host_that_boots(certificates, bytecode, tmp_path):
-    """The certificate is in /etc/pve, which is mounted late; the key is systemd's credential."""
+def test_the_watchdog_is_fed_repeatedly(start, systemd):
+    start(environment=systemd.environment)
+    assert sorted(systemd.receive() for _ in range(3)) == ["READY=1", "WATCHDOG=1", "WATCHDOG=1"]
+
+
+def test_the_watchdog_starves_if_no_connection_is_accepted(start, systemd):
+    """The first connection, by which `start` sees the open port, blocks the accepting thread."""
+    start(environment=systemd.environment, broken={"counted_as": "hang"})
+    assert systemd.next_state() == "READY=1"
+    with pytest.raises(socket.timeout):
+        for _ in range(10):
+            systemd.receive(seconds=1.5)
+
+
+@needs("unshare", "mount")
+@table(
+    "setup, exit_status",
+    {
+        "not mounted yet": (":", 1),
+        "mounted without the certificate": ("mkdir /etc/pve/local", 78),
+        "mounted": ("mkdir /etc/pve/local && cp localhost.* /etc/pve/local", 0),
+    },
+)
+@pytest.mark.usefixtures("certificate")
+def test_at_boot_the_certificate_may_appear_late(bytecode, tmp_path, setup, exit_status):
+    """The certificate is in /etc/pve, and the key is the service's credential."""
     if run(["unshare", "-rm", "mount", "-t", "tmpfs", "none", "/run"]).returncode:
-        pytest.skip("needs the command unshare, and mounts in a namespace")
-    tls = "  tls_certificate: /etc/pve/local/a.pem\n  tls_key: /etc/pve/local/a.key\n"
-    (tmp_path / "a.yaml").write_text("server:\n" + tls)
-    check = python_line(bytecode, "--check-config", "--config", tmp_path / "a.yaml")
-    check = "PATH=/none " + shlex.join(check)
-    script = f"""mount -t tmpfs none /run && mount -t tmpfs none /etc && mkdir /etc/pve || exit
-        mkdir -p /run/credentials/lxc_autoscale_api.service
+        pytest.skip("needs mount namespaces")
+    (tmp_path / "api.yaml").write_text(
+        "server:\n"
+        "  tls_certificate: /etc/pve/local/localhost.pem\n"
+        "  tls_key: /etc/pve/local/localhost.key\n"
+    )
+    script = f"""
+        set -e
+        mount -t tmpfs none /run
+        mount -t tmpfs none /etc
+        mkdir -p /etc/pve /run/credentials/lxc_autoscale_api.service
         echo {KEY} >/run/credentials/lxc_autoscale_api.service/api_key
-        {check}; echo $?
-        mkdir /etc/pve/local; {check}; echo $?
-        cp {certificates[1][0]} /etc/pve/local/a.pem; cp {certificates[1][1]} /etc/pve/local/a.key
-        {check}; echo $?"""
-    printed = run(["unshare", "-rm", "sh", "-c", script]).stdout
-    assert re.findall(r"^\d+$", printed, re.MULTILINE) == ["1", "78", "0"], printed
+        {setup}
+        unset CREDENTIALS_DIRECTORY
+        PATH=/none "$@" --check-config --config api.yaml >&2 && echo 0 || echo $?
+    """
+    command = ["unshare", "-rm", "sh", "-c", script, "sh", *daemon_command(bytecode)]
+    result = run(command, cwd=tmp_path)
+    assert result.stdout == f"{exit_status}\n", result.stderr
+    assert "Traceback" not in result.stderr
 
 
-def test_a_port_that_is_taken(api, command_line):
-    found = command_line("--config", api.settings)
-    assert found.returncode not in (0, 78), "systemd tries again"
-    assert str(api.port) in found.stderr
+def test_the_unit_has_no_directive_that_restricts_pct():
+    text = (HERE / "lxc_autoscale_api.service").read_text()
+    service = text.partition("[Service]\n")[2].partition("[Install]\n")[0]
+    harmless = {
+        "Type", "ExecStart", "ExecReload", "Restart", "RestartSec", "RestartPreventExitStatus",
+        "WatchdogSec", "Environment", "KillMode", "SendSIGKILL", "TimeoutStopSec", "LimitCORE",
+        "LimitNOFILE", "TasksMax", "OOMPolicy", "KeyringMode",
+    }  # fmt: skip
+    directives = set(re.findall("(?m)^([A-Za-z]+)=", service))
+    assert "ExecStart" in directives
+    assert directives - harmless == set()
 
 
-# Clients that come over a network
+# Real addresses and processes, in a network namespace
 
 
-def over_the_network(folder, bytecode, certificates):
-    """Run in a network of its own, in which this machine has 192.0.2.7 and Docker's addresses."""
-    with contextlib.suppress(OSError):
-        Path("/proc/sys/net/ipv6/bindv6only").write_text("1")
-    for line in (
-        "link set lo up",
-        "link add eth0 type veth peer name docker0",
-        "address add 172.17.0.1/16 dev docker0",
-        "address add 172.17.0.9/16 dev docker0",
-        "address add 192.0.2.7/24 dev eth0",
-        "link set docker0 up",
-        "link set eth0 up",
-        "route add default via 192.0.2.1",
-    ):
-        subprocess.run(["ip", *line.split()], check=True)
-    host = Host(folder)
-    vm_id = host.add(running=True)
-    server, rates = {"host": "::", "max_connections": 8}, {"max_requests_per_minute": 9}
-    daemon = Daemon(host, bytecode, server=server, rate_limiting=rates)
-    init = subprocess.Popen(["unshare", "-pf", "--kill-child", "sleep", "100"])
-    try:
-        children = Path(f"/proc/{init.pid}/task/{init.pid}/children")
-        pid = wait_until(children.read_text).strip()
-        inner = Path(f"{host.cgroup}/lxc/{vm_id}/ns")
-        for cgroup in (inner / "init.scope", inner / "openrc"):
-            cgroup.mkdir(exist_ok=True)
-            (cgroup / "cgroup.procs").write_text(pid + "\n")
-            data = daemon.get(f"/resource/vm/status?vm_id={vm_id}").body["data"]
-            assert data["addresses"] == ["192.0.2.7", "172.17.0.1", "172.17.0.9"], data
-            assert data["uptime"] >= 0
-            (cgroup / "cgroup.procs").write_text("")
-        # Its own interface has no address yet, or only one that another machine has, too.
-        waits = host.add(running=True, net0="name=eth1,bridge=vmbr0,ip=dhcp,type=veth")
-        (host.folder / f"cgroup/lxc/{waits}/ns/init.scope/cgroup.procs").write_text(pid + "\n")
-        for line in (
-            "link add eth1 type veth peer name other",
-            "link set other up",
-            "address add 2001:db8::5/64 dev other nodad",
-            "link set eth1 up",
-            "address add 2001:db8::5/64 dev eth1",
-        ):
-            subprocess.run(["ip", *line.split()], check=True)
-        line = ["ip", "address", "show", "dev", "eth1"]
-        wait_until(lambda: "dadfailed" in run(line).stdout)
-        rows = {row["vm_id"]: row for row in daemon.get("/resource/vm/list").body["data"]}
-        assert rows[waits]["addresses"] == [], rows
+@pytest.fixture(scope="session")
+def has_namespaces():
+    return network_namespace.is_supported()
 
-        for line in (
-            f"link add veth{vm_id}i0 type veth peer name inside",
-            f"address add 198.51.100.1/24 dev veth{vm_id}i0",
-            f"link set veth{vm_id}i0 up",
-            "link set inside up",
-            f"neighbour add 198.51.100.2 lladdr 02:00:00:00:00:02 dev veth{vm_id}i0",
-        ):
-            subprocess.run(["ip", *line.split()], check=True)
-        with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sock:
+
+@pytest.fixture
+def network(has_namespaces):
+    """A private network. This machine has 192.0.2.7 there, and two addresses of Docker's."""
+    if not has_namespaces:
+        pytest.skip("needs ip, unshare, nsenter and network namespaces")
+    with contextlib.closing(network_namespace.NetworkNamespace()) as namespace:
+        namespace.ip(
+            "link add eth0 type veth peer name docker0",
+            "address add 172.17.0.1/16 dev docker0",
+            "address add 172.17.0.9/16 dev docker0",
+            "address add 192.0.2.7/24 dev eth0",
+            "link set docker0 up",
+            "link set eth0 up",
+            "route add default via 192.0.2.1",
+        )
+        yield namespace
+
+
+@pytest.fixture
+def init_pid(network):
+    """A process that looks like a container's init: PID 1 in its namespace, and on `network`."""
+    command = [*network.prefix, "unshare", "--pid", "--fork", "cat"]
+    with subprocess.Popen(command, stdin=subprocess.PIPE) as parent:  # cat exits at end of input
+        yield int(wait_until(Path(f"/proc/{parent.pid}/task/{parent.pid}/children").read_text))
+
+
+def add_with_init(host, pid, cgroup="init.scope", **settings):
+    host.add(104, running=True, **settings)
+    directory = host.cgroup(104) / "ns" / cgroup
+    directory.mkdir(exist_ok=True)
+    (directory / "cgroup.procs").write_text(f"{os.getpid()}\n{pid}\n")
+
+
+@table("cgroup", {"systemd": "init.scope", "busybox": ".", "OpenRC": "openrc", "Docker": "init"})
+def test_the_address_of_the_default_route_comes_first(api, init_pid, cgroup):
+    add_with_init(api.host, init_pid, cgroup)
+    addresses = get_data(api, "/resource/vm/status?vm_id=104")["addresses"]
+    assert addresses == ["192.0.2.7", "172.17.0.1", "172.17.0.9"]
+
+
+def test_uptime_is_the_age_of_the_containers_init(api, request):
+    started = time.monotonic()
+    add_with_init(api.host, request.getfixturevalue("init_pid"))
+    api.host.report_container(104, uptime=86400)
+    uptime = get_data(api, "/resource/vm/status?vm_id=104")["uptime"]
+    assert 0 <= uptime <= time.monotonic() - started + 1
+
+
+def test_a_container_has_no_addresses_until_its_own_interface_has_one(api, network, init_pid):
+    """Its interface eth1 only has an address that another machine uses, too."""
+    network.ip(
+        "route delete default",
+        "link add eth1 type veth peer name other",
+        "link set other up",
+        "address add 2001:db8::5/64 dev other nodad",
+        "link set eth1 up",
+        "address add 2001:db8::5/64 dev eth1",
+    )
+    wait_until(lambda: "dadfailed" in network.ip("address show dev eth1"))
+    add_with_init(api.host, init_pid, net0="name=eth1,bridge=vmbr0,ip=dhcp,type=veth")
+    assert get_data(api, "/resource/vm/list")[0]["addresses"] == []
+    network.ip("address add 2001:db8:1::6/64 dev eth1 nodad")
+    assert get_data(api, "/resource/vm/list")[0]["addresses"][0] == "2001:db8:1::6"
+
+
+def test_what_the_host_sends_to_a_container_is_its_network_input(start, network):
+    api = start(network=network)
+    api.host.add(104, running=True)
+    network.ip(
+        "link add veth104i0 type veth peer name inside",
+        "address add 198.51.100.1/24 dev veth104i0",
+        "link set veth104i0 up",
+        "link set inside up",
+        "neighbour add 198.51.100.2 lladdr 02:00:00:00:00:02 dev veth104i0",
+    )
+
+    def bytes_sent():
+        (link,) = json.loads(network.run("ip", "-json", "-stats", "link", "show", "veth104i0"))
+        return link["stats64"]["tx"]["bytes"]
+
+    def send_packets():
+        with network.socket(socket.AF_INET, socket.SOCK_DGRAM) as sock:
             for _ in range(100):
                 sock.sendto(b"a" * 1000, ("198.51.100.2", 9))
-        data = daemon.get(f"/resource/vm/status?vm_id={vm_id}").body["data"]
-        assert data["network_in"] >= 100000 > data["network_out"], data
-        name = "lxc_autoscale_container_network_receive_bytes_total"
-        assert re.search(rf'{name}{{container_id="{vm_id}"}} \d{{6}}\n', daemon.get("/metrics")[1])
+        return bytes_sent() >= 100000
 
-        daemon.address = "192.0.2.7"
-        with contextlib.ExitStack() as stack:
-            for _ in range(4):
-                sock = stack.enter_context(daemon.connect())
-                sock.sendall(framed("GET /none HTTP/1.1").replace(b"close", b"keep-alive"))
-                assert b" 404 " in sock.recv(65536)
-            assert statuses(daemon.raw()) == [503], "a client may hold half of the connections"
-            daemon.address = "127.0.0.1"
-            assert daemon.get("/routes").status == 200
-            daemon.address = "::1"
-            assert daemon.get("/routes").status == 200
-        daemon.address = "192.0.2.7"
-        wait_until(daemon.has_room)
-        found = [daemon.get("/routes") for _ in range(5)]
-        assert [reply.status for reply in found] == [200] * 4 + [429], found
-        assert found[0].headers["X-RateLimit-Remaining"] == "3"
-        in_the_clear(host, bytecode, certificates)
-    finally:
-        init.kill()
-        daemon.stop(signal.SIGKILL)
+    wait_until(send_packets)  # a link drops packets for a moment after it has been set up
+    sent = bytes_sent()
+    status = get_data(api, "/resource/vm/status?vm_id=104")
+    sample = metrics(api)['container_network_receive_bytes_total{container_id="104"}']
+    assert sent <= status["network_in"] <= sample <= bytes_sent()
+    assert status["network_out"] < 100000
 
 
-def in_the_clear(host, bytecode, certificates):
-    """Each row: who asks a port that speaks TLS without it, for what, with which key, status."""
-    names = zip(("tls_certificate", "tls_key"), certificates[0])
-    server = {"host": "0.0.0.0", "trusted_proxies": ["172.17.0.1"], **dict(names)}
-    daemon = Daemon(host, bytecode, server=server)
-    try:
-        for address, source, path, key, status in [
-            ("127.0.0.1", None, "/routes", KEY, 200),
-            ("192.0.2.7", None, "/routes", KEY, 200),
-            ("192.0.2.7", "172.17.0.1", "/routes", KEY, 200),
-            ("192.0.2.7", "172.17.0.9", "/routes", KEY, 400),
-            ("192.0.2.7", "172.17.0.9", "/routes", None, 400),
-            ("192.0.2.7", "172.17.0.9", "/health/check", KEY, 400),
-            ("192.0.2.7", "172.17.0.9", "/health/check", None, 200),
-            ("192.0.2.7", "172.17.0.9", "/metrics", None, 200),
-        ]:
-            daemon.address, daemon.source = address, source and (source, 0)
-            reply = daemon.get(path, key=key)
-            assert reply.status == status, (address, source, path, reply.body)
-            assert status == 200 or "https://127.0.0.1:" in reply.body["error"]
-        vm_id = host.add()
-        reply = change(daemon, "set", vm_id)
-        assert (reply.status, reply.body["outcome"]) == (400, "nothing_done")
-        assert daemon.calls(vm_id) == []
-    finally:
-        daemon.stop(signal.SIGKILL)
+def test_the_ipv6_wildcard_address_also_serves_ipv4(start, network):
+    network.run("sh", "-c", "echo 1 2>/dev/null >/proc/sys/net/ipv6/bindv6only || true")
+    api = start(network=network, server={"host": "::"})
+    for address in ("::1", "127.0.0.1", "192.0.2.7"):
+        assert api.client(address).get("/routes").status == 200
+        api.wait_for_log(f" {address} GET /routes 200 ", "access_log")
 
 
-def test_clients_from_the_network(bytecode, tmp_path, certificates):
-    tried = ["unshare", "-rn", "ip", "link", "add", "eth0", "type", "veth"]
-    if not (shutil.which("ip") and shutil.which("unshare")) or run(tried).returncode:
-        pytest.skip("needs the commands ip and unshare, and network namespaces")
-    values = str(tmp_path / "host"), str(bytecode), certificates
-    code = f"import test_api; test_api.over_the_network(*{values!r})"
-    line = ["unshare", "-rn", sys.executable, "-c", code]
-    found = run(line, cwd=HERE, timeout=100)
-    assert found.returncode == 0, found.stdout + found.stderr
+def test_a_remote_client_may_hold_half_of_the_connections(start, network):
+    api = start(network=network, server={"host": "::", "max_connections": 8})
+    remote = api.client("192.0.2.7")
+    with contextlib.ExitStack() as stack:
+        for _ in range(4):
+            stack.enter_context(open_keep_alive(remote))
+        assert statuses(remote.exchange(b"")) == [503]
+        assert api.client("192.0.2.7", source="172.17.0.9").get("/routes").status == 200
+        assert api.client("127.0.0.1").get("/routes").status == 200
+        assert api.client("::1").get("/routes").status == 200
+    wait_until(lambda: remote.get("/routes").status == 200)
 
 
-# What the program says of itself
+def test_a_remote_client_is_rate_limited_by_its_own_address(start, network):
+    api = start(
+        network=network, server={"host": "::"}, rate_limiting={"max_requests_per_minute": 2}
+    )
+    responses = [get_as(api.client("192.0.2.7"), f"203.0.113.{number}") for number in range(3)]
+    remaining = [(each.status, each.headers["X-RateLimit-Remaining"]) for each in responses]
+    assert remaining == [(200, "1"), (200, "0"), (429, "0")]
 
 
-def test_nothing_below_its_line_acts():
-    """There it starts no process, and opens files only to read them, or to write a log."""
-    text, readme = MODULE.read_text(), " ".join((HERE / "README.md").read_text().split())
-    line = 1 + text.partition("\n# From here on, nothing acts")[0].count("\n")
-    told = re.search(r"is in the first (\d+) lines of `lxc_autoscale_api.py`", readme)
-    assert line <= int(told[1]) < line + 99
-    below = [node for node in ast.walk(ast.parse(text)) if getattr(node, "lineno", 0) > line]
-    names = {getattr(node, "id", getattr(node, "attr", None)) for node in below}
-    acts = """subprocess execute run_on system popen posix_spawn fork kill killpg unlink remove
-        rename rmdir mkdir makedirs symlink link truncate chmod chown mknod write_text"""
-    assert len(names) > 500 and not names & set(acts.split())
-    calls = [ast.unparse(node) for node in below if isinstance(node, ast.Call)]
-    modes = [call.split(", ")[1].rstrip(")") for call in calls if re.match(r"(os\.)?open\(", call)]
+def start_with_tls(start, network, certificate):
+    server = {"host": "0.0.0.0", "trusted_proxies": ["172.17.0.1"], **tls_settings(certificate)}
+    return start(network=network, server=server)
+
+
+def test_with_tls_plain_http_is_served_if_no_key_crosses_the_network(start, network, certificate):
+    api = start_with_tls(start, network, certificate)
+    stranger = api.client("192.0.2.7", source="172.17.0.9")
+    assert api.client("127.0.0.1").get("/routes").status == 200
+    assert api.client("192.0.2.7").get("/routes").status == 200, "this host"
+    assert api.client("192.0.2.7", source="172.17.0.1").get("/routes").status == 200, "a proxy"
+    assert stranger.get("/health/check", key=None).status == 200
+    assert stranger.get("/metrics", key=None).status == 200
+
+
+def test_with_tls_other_plain_http_requests_are_sent_to_https(start, network, certificate):
+    api = start_with_tls(start, network, certificate)
+    api.host.add(104)
+    stranger = api.client("192.0.2.7", source="172.17.0.9")
+    error = Mentions(f"https://192.0.2.7:{api.port}")
+    assert_error(stranger.get("/routes"), 400, error=error)
+    assert_error(stranger.get("/routes", key=None), 400, error=error)
+    assert_error(stranger.get("/health/check"), 400, error=error)
+    assert_error(change(stranger, "set"), 400, "nothing_done", error=error)
+    assert api.host.calls() == []
+
+
+# The API's description of itself, and the README
+
+READ_ONLY_HEADING = "\n# From here on, nothing acts"
+
+
+def read_only_line():
+    """Return the line of the module below which nothing changes the host."""
+    before, heading, _ = MODULE.read_text().partition(READ_ONLY_HEADING)
+    assert heading
+    return 1 + before.count("\n")
+
+
+def read_only_nodes():
+    line = read_only_line()
+    nodes = ast.walk(ast.parse(MODULE.read_text()))
+    return [node for node in nodes if getattr(node, "lineno", 0) > line]
+
+
+def test_the_readme_says_how_much_of_the_module_can_change_the_host():
+    readme = " ".join((HERE / "README.md").read_text().split())
+    stated = re.search(r"the first (\d+) lines of `lxc_autoscale_api.py`", readme)
+    assert read_only_line() <= int(stated[1]) < read_only_line() + 99
+
+
+def test_the_read_only_part_starts_no_process_and_changes_no_file():
+    forbidden = {
+        "subprocess", "execute", "run_on", "system", "popen", "posix_spawn", "fork", "kill",
+        "killpg", "unlink", "remove", "rename", "rmdir", "mkdir", "makedirs", "symlink", "link",
+        "truncate", "chmod", "chown", "mknod", "write_text", "write_bytes",
+    }  # fmt: skip
+    nodes = read_only_nodes()
+    names = {node.id for node in nodes if isinstance(node, ast.Name)}
+    names |= {node.attr for node in nodes if isinstance(node, ast.Attribute)}
+    assert len(names) > 500
+    assert names & forbidden == set()
+
+
+def test_the_read_only_part_opens_only_a_log_for_writing():
+    modes = [
+        ast.unparse(node.args[1])
+        for node in read_only_nodes()
+        if isinstance(node, ast.Call) and ast.unparse(node.func) in ("open", "os.open")
+    ]
     assert sorted(modes) == ["'a'", "'rb'", "'rb'", "os.O_RDONLY | os.O_CLOEXEC"]
 
 
-def test_the_description_has_every_route(api):
-    routes = {row["endpoint"]: row for row in api.get("/routes").body["routes"]}
+def test_routes_and_openapi_list_the_same_endpoints(api):
     document = api.get("/openapi.json").body
-    assert document["openapi"].startswith("3.")
-    assert {path: set(row) for path, row in document["paths"].items()} == {
-        path: {method.lower() for method in row["methods"]} - {"head", "options"}
-        for path, row in routes.items()
-    }
-    assert all(row["description"] for row in routes.values())
-    for path, row in document["paths"].items():
-        if "post" in row:  # some pages send what they fill in
-            body = row["post"]["requestBody"]["content"]["application/json"]["example"]
-            own = api.host.add(), api.host.add(running=True)
-            statuses = [api.post(path, **{**body, "vm_id": vm_id}).status for vm_id in own]
-            assert api.post(path, **body).status in (400, 404)
-            assert set(statuses) == {400} or set(body) == {"vm_id"}, "only an id was typed"
-    references = set(re.findall(r'"\$ref": "#/([^"]+)"', json.dumps(document)))
-    for reference in references:
-        found = document
-        for name in reference.split("/"):
-            found = found[name]
+    assert document["openapi"] == "3.1.0"
+    routes = [
+        {"endpoint": path, "methods": [method.upper() for method in methods], "description": TEXT}
+        for path, methods in document["paths"].items()
+    ]
+    assert api.get("/routes").body == {"status": "success", "routes": routes}
 
 
-def described(document, method, path):
-    """Return the names of the parameters that /openapi.json has for an endpoint."""
-    row = document["paths"][path][method.lower()]
-    names = {each["name"] for each in row.get("parameters", []) if each.get("in") == "query"}
-    body = row.get("requestBody", {}).get("content", {}).get("application/json", {})
-    return names | set(body.get("schema", {}).get("properties", {}))
+def test_the_page_names_every_endpoint_and_has_no_script(api):
+    page = api.get("/").body
+    paths = [route["endpoint"] for route in api.get("/routes").body["routes"]]
+    assert [path for path in paths if path not in page and "/lxc/" not in path] == []
+    assert "<script" not in page
 
 
-def test_the_readme_lists_the_endpoints_that_there_are(api):
-    document, rows = api.get("/openapi.json").body, {}
+def test_every_openapi_reference_resolves(api):
+    document = api.get("/openapi.json").body
+    references = set(re.findall(r'"\$ref": "([^"]+)"', json.dumps(document)))
+    schemas = {f"#/components/schemas/{name}" for name in document["components"]["schemas"]}
+    assert references
+    assert references - schemas == set()
+
+
+def test_the_openapi_examples_change_nothing_if_sent_as_they_are(api):
+    """Interactive documentation pages send the example, perhaps with only the id filled in."""
+    api.host.add(104)
+    api.host.add(105, running=True)
+    paths = api.get("/openapi.json").body["paths"]
+    posts = {path: methods["post"] for path, methods in paths.items() if "post" in methods}
+    assert len(posts) == 10
+    for path, description in posts.items():
+        example = description["requestBody"]["content"]["application/json"]["example"]
+        assert api.post(path, example).status in (400, 404), path
+        if set(example) != {"vm_id"}:
+            for vm_id in (104, 105):
+                assert api.post(path, {**example, "vm_id": vm_id}).status == 400, path
+    assert api.host.changes() == []
+
+
+def openapi_parameters(description):
+    names = {each["name"] for each in description.get("parameters", []) if each["in"] == "query"}
+    if "requestBody" in description:
+        names |= set(description["requestBody"]["content"][JSON]["schema"]["properties"])
+    return names
+
+
+def test_the_readme_lists_all_endpoints_and_parameters(api):
+    documented = {}
     for line in (HERE / "README.md").read_text().splitlines():
         if re.match(r"\| (GET|POST|DELETE) \| `/", line):
             method, paths, parameters = (cell.strip() for cell in line.split("|")[1:4])
             for path in re.findall(r"`(/[^`]*)`", paths):
-                rows[method, path] = set(re.findall(r"`(\w+)`", parameters))
-    assert rows == {
-        (method.upper(), path): described(document, method, path)
-        for path, methods in document["paths"].items()
-        for method in methods
+                documented[method, path] = set(re.findall(r"`(\w+)`", parameters))
+    assert documented == {
+        (method.upper(), path): openapi_parameters(description)
+        for path, methods in api.get("/openapi.json").body["paths"].items()
+        for method, description in methods.items()
         if not path.startswith("/resource/lxc/")
     }
 
 
-def test_the_last_backup(start, tmp_path):
-    """Each row: the name and the end in the log of the last attempt, whether it counts."""
-    daemon = start(limits={"BACKUP_LOGS": str(tmp_path)})
-    done, failed = "INFO: Finished Backup of VM 1 (00:00:35)", "ERROR: Backup of VM 1 failed - x"
-    for name, end, counts in [
-        ("web", done, True),
-        ("web", failed, False),
-        ("web", "INFO: creating archive", False),
-        ("old", done, False),  # of a deleted container that had the same id
-        ("web-2", done, False),
-    ]:
-        vm_id = daemon.host.add(hostname="web", running=name == "web")
-        lines = ["INFO: Starting Backup", f"INFO: CT Name: {name}", *["INFO: a"] * 999, end, ""]
-        (tmp_path / f"lxc-{vm_id}.log").write_text("\n".join(lines))
-        os.utime(tmp_path / f"lxc-{vm_id}.log", (9, 1795461031))
-        status = daemon.get(f"/resource/vm/status?vm_id={vm_id}").body["data"]["last_backup"]
-        assert status == ("2026-11-23T19:10:31Z" if counts else None), (name, end)
-        series = f'last_backup_timestamp_seconds{{container_id="{vm_id}"}} 1795461031'
-        assert (series in daemon.get("/metrics").body) == counts
+# The demo
+
+# With -S, Python finds no installed packages, and so no pytest.
+DEMO_COMMAND = [sys.executable, "-S", __file__, "--demo"]
 
 
-def test_metrics(api):
-    vm_id = api.host.add(running=True, hostname='a"b')
-    off = api.host.add(cores=None, lock="backup")
-    assert change(api, "set", vm_id).status == 200
-    api.fault("resize", vm_id, exit=255, stderr="CT is locked (backup)\n")
-    assert change(api, "resize", vm_id).status == 409
-    text = api.get("/metrics").body
-    rows = re.findall(rf'(?m)^lxc_autoscale_container_(\w+){{container_id="{vm_id}"}} (\S+)$', text)
-    expected = """up 1 cpu_cores 1 memory_mb 2048 memory_limit_bytes 2147483648 pids 12
-        memory_usage_bytes 524288000 memory_shared_bytes 52428800 swap_usage_bytes 0
-        cpu_seconds_total 31.815106 disk_size_bytes 8589934592 disk_read_bytes_total 1048576
-        disk_write_bytes_total 2097152 pressure_cpu_waiting_seconds_total 5.745982
-        pressure_memory_waiting_seconds_total 0.0 pressure_io_waiting_seconds_total 0.44461
-        oom_kills_total 2"""
-    expected = re.findall(r"\S+ [\d.]+", expected)
-    assert sorted(f"{name} {value}" for name, value in rows) == sorted(expected)
-    for line in [
-        rf'container_info{{container_id="{vm_id}",name="a\"b"}} 1',
-        f'container_up{{container_id="{off}"}} 0',
-        f'container_locked{{container_id="{off}",lock="backup"}} 1',
-        f'scaling_actions_total{{container_id="{vm_id}",resource="cpu",action="set"}} 1',
-        'api_requests_total{method="POST",endpoint="/scale/cores",status="200"} ',
-        'api_commands_total{command="pct set",result="ok"} ',
-        'api_command_duration_seconds_count{command="pct set"} ',
-    ]:
-        assert "\nlxc_autoscale_" + line in text, line
-    labels = f'container_id="{vm_id}",resource="storage",reason="conflict"'
-    assert f"_failures_total{{{labels}}} 1" in text
-    for name, value in [("requests", 1), ("commands", 0)]:
-        gauge = f"\nlxc_autoscale_api_{name}_in_progress {value}\n"
-        wait_until(lambda gauge=gauge: gauge in api.get("/metrics").body)
-    assert "\nlxc_autoscale_api_commands_waiting 0\n" in text
-    assert int(re.search(r"\nprocess_open_fds (\d+)", text)[1]) < 200, "files are closed again"
-    assert f'cpu_cores{{container_id="{off}"' not in text
-    if shutil.which("promtool"):
-        line = ["promtool", "check", "metrics"]
-        said = run(line, input=text).stdout
-        # The name of this one is older than the advice on units.
-        assert [row for row in said.splitlines() if "container_memory_mb" not in row] == []
+class Demo:
+    """A running demo, and a shell for the lines that it prints."""
+
+    def __init__(self, output_path, requested_port):
+        self.output = output_path.read_text
+        self.requested_port = requested_port
+        wait_until(lambda: "/metrics" in self.output())
+        self.address = re.search(r"127\.0\.0\.1:\d+", self.output())[0]
+        self.examples = re.findall("(?m)^curl .*", self.output())
+        key = re.search(r"(?m)^KEY=(\S+)$", self.output())[1]
+        self.environment = {"KEY": key, "PATH": str(output_path.parent)}
+
+    def shell(self, line):
+        return run(["sh", "-c", line], env=self.environment).stdout
+
+    def run_example(self, path):
+        """Run the printed curl line for a path, and return the response's body."""
+        return json.loads(self.shell(next(line for line in self.examples if path in line)))
 
 
-# The README's examples against the demo
-
-
-@pytest.fixture(scope="module")
-def demo_host(tmp_path_factory):
-    """Run the demo; return the path of what it prints, and an environment for its curl lines."""
-    folder = tmp_path_factory.mktemp("demo")
-    link_tools(folder, SHELL_TOOLS)
-    said = folder / "said"
-    with socket.create_server(("127.0.0.1", free_port())) as taken, open(said, "w") as stdout:
-        line = [sys.executable, __file__, "--demo", str(taken.getsockname()[1])]
-        with subprocess.Popen(line, stdout=stdout, cwd=HERE) as process:
+@contextlib.contextmanager
+def running_demo(directory, *options):
+    """Run the demo with a port that is in use, so that it has to choose another one."""
+    link_commands(directory, SHELL_COMMANDS)
+    (directory / "tmp").mkdir()
+    environment = {**os.environ, "TMPDIR": str(directory / "tmp")}
+    port = free_port()
+    with socket.create_server(("127.0.0.1", port)), open(directory / "output", "w") as output:
+        command = [*DEMO_COMMAND, str(port), *options]
+        with subprocess.Popen(command, stdout=output, env=environment) as process:
             try:
-                wait_until(lambda: "/metrics" in said.read_text())
-                key = re.search(r"^KEY=(\S+)$", said.read_text(), re.MULTILINE)[1]
-                yield said, {**os.environ, "KEY": key, "PATH": str(folder)}
+                yield Demo(directory / "output", port)
             finally:
                 process.send_signal(signal.SIGINT)
-                assert process.wait(60) == 0
+    assert process.returncode == 0
+    assert os.listdir(directory / "tmp") == []
 
 
-def test_the_demo_s_containers_work(demo_host):
-    if not shutil.which("curl"):
-        pytest.skip("needs curl")
-    said, env = demo_host
-    lines = re.findall("^curl .*", said.read_text(), re.MULTILINE)
-    status, cores = (next(line for line in lines if word in line) for word in ("/status", "cores"))
+@pytest.fixture
+def demo(tmp_path):
+    with running_demo(tmp_path) as running:
+        yield running
 
-    def figures():
-        row = json.loads(run(["sh", "-c", status], env=env).stdout)["data"]
-        return facts(row, "cpu_usage memory_used disk_used network_in disk_read uptime").split()
 
-    before = figures()
-    assert "None" not in before
-    wait_until(lambda: all(map(operator.ne, before, figures())))
-    for line in (lines[0], cores):  # the first one leads to `pct list`, which changes nothing
-        run(["sh", "-c", line], env=env)
-    wait_until(lambda: said.read_text().endswith("\n\npct set 104 --cores 1\n"))
+def test_the_demo_prints_help():
+    result = run([*DEMO_COMMAND, "--help"])
+    assert (result.returncode, result.stdout, result.stderr) == (
+        0,
+        Mentions("PORT", "--daemon"),
+        "",
+    )
+
+
+@needs("curl")
+def test_the_demo_can_run_another_executable(tmp_path):
+    script = f'#!/bin/sh\necho other executable\nexec {shlex.join([PYTHON, str(MODULE)])} "$@"\n'
+    write_script(tmp_path / "daemon", script)
+    with running_demo(tmp_path, "--daemon", tmp_path / "daemon") as demo:
+        assert "other executable\n" in demo.output()
+        assert demo.run_example("/health/check")["status"] == "healthy"
+
+
+@needs("curl")
+def test_the_demo_prints_its_page_and_the_commands_of_changes(demo):
+    assert demo.address != f"127.0.0.1:{demo.requested_port}"
+    assert f" http://{demo.address}/ " in demo.output()
+    demo.run_example("/health/check")  # this runs pct list, which is not a change
+    demo.run_example("/scale/cores")
+    wait_until(lambda: demo.output().endswith("\n\npct set 104 --cores 1\n"))
+
+
+@needs("curl")
+def test_the_demos_containers_are_busy(demo):
+    names = ["cpu_usage", "memory_used", "disk_used", "network_in", "disk_read", "uptime"]
+    before = demo.run_example("/resource/vm/status")["data"]
+    assert [name for name in names if before[name] is None] == []
+
+    def all_have_changed():
+        now = demo.run_example("/resource/vm/status")["data"]
+        return all(now[name] != before[name] for name in names)
+
+    wait_until(all_have_changed)
 
 
 def shape(value):
-    """Return a JSON value with its fields and messages, and else with types only."""
+    """Return a pattern for JSON with the same fields, types and messages; null matches any type."""
     if isinstance(value, dict):
-        return {k: v if k in ("status", "message") else shape(v) for k, v in value.items()}
+        exact = ("status", "message")
+        return {key: each if key in exact else shape(each) for key, each in value.items()}
     if isinstance(value, list):
         return [shape(each) for each in value]
-    return float if type(value) in (int, float) else type(value)
+    if value is None:
+        return ANY
+    return "number" if type(value) in (int, float) else type(value).__name__
 
 
-def fits(expected, found):
-    """Whether two shapes are equal; what is null in one may have a value in the other."""
-    if isinstance(expected, dict) and isinstance(found, dict):
-        return set(expected) == set(found) and all(fits(expected[k], found[k]) for k in expected)
-    if isinstance(expected, list) and isinstance(found, list):
-        return len(expected) == len(found) and all(map(fits, expected, found))
-    return expected == found or type(None) in (expected, found)
-
-
-def alike(expected, found):
+def normalize_output(text):
     try:
-        return fits(shape(json.loads(expected)), shape(json.loads(found)))
-    except ValueError:  # a text, or JSON that was cut off
-        digits = r"\b[0-9a-f]{8,}|\d+"
-        return re.sub(digits, "0", expected) == re.sub(digits, "0", found)
+        return shape(json.loads(text))
+    except ValueError:  # plain text, or JSON that was cut off
+        return re.sub(r"\b[0-9a-f]{8,}|\d+", "0", text.strip())
 
 
-def test_the_readme_s_examples_answer_as_printed(demo_host):
-    if not shutil.which("curl"):
-        pytest.skip("needs curl")
-    said, env = demo_host
-    address = re.search(r"127\.0\.0\.1:\d+", said.read_text())[0]
-    text, count, wrong = (HERE / "README.md").read_text(), 0, []
-    for block in re.findall(r"^```console\n(.*?)^```", text, re.MULTILINE | re.DOTALL):
-        for example in re.split(r"^\$ ", block, flags=re.MULTILINE)[1:]:
-            found = re.fullmatch(r"((?:[^\n]*\\\n)*[^\n]*\n)(.*)", example, re.DOTALL)
-            command, expected = found.groups()
-            assert "127.0.0.1:5000" not in command, "that may be a real installation"
-            command, found = re.subn(r"127\.0\.0\.1:5001", address, command)
-            if found:
-                answer = run(["sh", "-c", command], env=env).stdout
-                count += 1
-                if not alike(expected.strip(), answer.strip()):
-                    wrong.append((command, expected, answer))
-    assert count > 15 and wrong == []
+def readme_examples():
+    """Yield (command, output) for each example in the README's console blocks."""
+    text = (HERE / "README.md").read_text()
+    for block in re.findall(r"(?ms)^```console\n(.*?)^```", text):
+        for example in re.split(r"(?m)^\$ ", block)[1:]:
+            yield re.fullmatch(r"(?s)((?:[^\n]*\\\n)*[^\n]*\n)(.*)", example).groups()
 
 
-# What is slow, hangs or is gone
+@needs("curl")
+def test_the_readmes_examples_respond_as_printed(demo):
+    """The examples build on each other, so they run in order against one demo."""
+    examples = list(readme_examples())
+    assert [command for command, _ in examples if "127.0.0.1:5000" in command] == [], (
+        "that port may belong to a real installation"
+    )
+    examples = [(command, output) for command, output in examples if "127.0.0.1:5001" in command]
+    assert len(examples) > 15
+    for command, printed in examples:
+        actual = demo.shell(command.replace("127.0.0.1:5001", demo.address))
+        assert normalize_output(actual) == normalize_output(printed), command
 
 
-@pytest.fixture(scope="module", autouse=True)
-def slow_replies(request, start):
-    """Begin what waits for a limit of 5 or 10 seconds before the first test.
-
-    Return {case: future of (reply, the time when it came)} for the test that looks at them.
-    """
-    names = [item.name for item in request.session.items]
-    if test_slow_clients_and_files_that_hang.__name__ not in names:
-        return {}
-    daemon, calm = start(), start()
-    fine, hangs = daemon.host.add(), daemon.host.add()
-    daemon.host.path(hangs).unlink()
-    os.mkfifo(daemon.host.path(hangs))  # whoever opens it to read, waits for a writer
-    get = framed("GET /routes HTTP/1.1")
-    kind = "Content-Type: application/json"
-    post = framed("POST /scale/cores HTTP/1.1", kind, "Content-Length: 9")
-
-    def trickle():
-        with daemon.connect() as sock, contextlib.suppress(OSError):
-            for byte in get[:-2] + b"X-Long: " + b"a" * 1000:
-                sock.sendall(bytes([byte]))
-                if select.select([sock], [], [], 0.1)[0]:
-                    break
-            return sock.recv(65536).decode()
-
-    def look_at_health():
-        replies = [calm.get("/health/check")]
-        time.sleep(10.5)
-        replies.append(calm.get("/health/check"))
-        assert [reply.status for reply in replies] == [200] * 2
-        return (calm.host.folder / "calls").read_text().count("'list'")
-
-    def hold_a_change():
-        vm_id = calm.host.add()
-        with ThreadPoolExecutor(1) as pool, calm.held("set", vm_id) as begun:
-            reply = pool.submit(change, calm, "set", vm_id)
-            begun()
-            time.sleep(20)
-        return reply.result()
-
-    cases = {
-        "health": look_at_health,
-        "long change": hold_a_change,
-        "half a head": lambda: daemon.raw(get[:-2]),
-        "half a line": lambda: daemon.raw(get[:10]),
-        "half a body": lambda: daemon.raw(post + b"{"),
-        "byte by byte": trickle,
-        "hanging file": lambda: daemon.get(f"/resource/vm/config?vm_id={hangs}"),
-        "hanging list": lambda: daemon.get("/resource/vm/list"),
-        "hanging change": lambda: change(daemon, "set", hangs),
-        "others": lambda: [
-            daemon.get("/routes"),
-            daemon.get("/operations"),
-            change(daemon, "set", fine),
-        ],
-    }
-    pool = ThreadPoolExecutor(len(cases))
-    futures = {
-        case: pool.submit(lambda ask=ask: (ask(), time.monotonic())) for case, ask in cases.items()
-    }
-    pool.shutdown(wait=False)
-    return futures
-
-
-def test_slow_clients_and_files_that_hang(slow_replies):
-    replies, times = {}, {}
-    for case, future in slow_replies.items():
-        replies[case], times[case] = future.result()
-    assert replies.pop("health") == 2 and times.pop("health"), "it is asked again after 10 s"
-    assert replies.pop("long change").status == 200 and times.pop("long change"), "it is not killed"
-    assert [reply.status for reply in replies.pop("others")] == [200] * 3
-    assert times.pop("others") < min(times.values()), "others need not wait"
-    for case, reply in replies.items():
-        if case.startswith("hanging"):
-            assert reply.status == 503 and reply.headers["Retry-After"], case
-        else:
-            assert statuses(reply) == [408], case
-    assert replies["hanging change"].body["outcome"] == "nothing_done"
-
-
-def test_a_cluster_file_system_that_is_not_mounted(start):
-    daemon = start()
-    vm_id = daemon.host.add()
-    os.rename(daemon.host.pve, daemon.host.pve + ".gone")
-    os.mkdir(daemon.host.pve)
-    for reply in (
-        daemon.get(f"/resource/vm/config?vm_id={vm_id}"),
-        daemon.get("/resource/vm/list"),
-        change(daemon, "set", vm_id),
-    ):
-        assert reply.status == 503 and reply.headers["Retry-After"], "what cannot be read may exist"
-
-
-def test_health(start):
-    daemon = start()
-    for _ in range(5):
-        reply = daemon.get("/health/check")
-        assert (reply.status, reply.body["status"]) == (200, "healthy")
-        assert reply.body["checks"]["lxc_commands"]["ok"] is True
-    assert (daemon.host.folder / "calls").read_text().count("list") == 1, "the result is kept"
-
-
-def running_children(pid):
-    """Return the processes that a process started and that have not ended."""
-    children = [path.read_text().split() for path in Path(f"/proc/{pid}/task").glob("*/children")]
-    stats = (Path(f"/proc/{child}/stat") for children in children for child in children)
-    return [path for path in stats if path.exists() and ") Z " not in path.read_text()]
-
-
-@beside_the_others
-def test_health_when_pct_does_not_work(start):
-    """Each row: what `pct list` does, and what the answer says of it."""
-    for fault, detail in [
-        ({"exit": 255, "stderr": "Can't locate PVE/LXC.pm in @INC\n"}, "PVE/LXC.pm"),
-        ({"exit": 0, "hold": True}, "1 s"),
-    ]:
-        daemon = start(proxmox={"read_timeout_seconds": 1})
-        daemon.fault("list", "all", **fault)
-        reply = daemon.get("/health/check")
-        assert (reply.status, reply.body["status"]) == (503, "unhealthy")
-        check = reply.body["checks"]["lxc_commands"]
-        assert check["ok"] is False and detail in check["detail"], check
-        wait_until(lambda pid=daemon.process.pid: not running_children(pid))
-    (daemon.host.folder / "bin/pct").chmod(0o644)
-    reply = change(daemon, "set", daemon.host.add())
-    assert (reply.status, reply.body["outcome"]) == (503, "nothing_done"), "it was not started"
-
-
-@beside_the_others
-def test_who_waits_longest_for_a_request_makes_room(start):
-    daemon = start(server={"max_connections": 3})
-    vm_id = daemon.host.add()
-    kept = framed("GET /none HTTP/1.1").replace(b"close", b"keep-alive")
-    with contextlib.ExitStack() as stack, ThreadPoolExecutor(3) as pool:
-        idle = [stack.enter_context(daemon.connect()) for _ in range(3)]
-        for sock in idle:
-            sock.sendall(kept)
-            assert b" 404 " in sock.recv(65536)
-            time.sleep(0.3)  # the daemon's thread begins to wait a moment after it has answered
-        assert daemon.get("/none").status == 404
-        assert idle[0].recv(1) == b"", "the first one is closed"
-        with daemon.held("set", vm_id) as begun:
-            busy = []
-            for _ in range(3):
-                busy.append(pool.submit(change, daemon, "set", vm_id))
-                time.sleep(0.3)  # a connection whose request has not arrived waits, too
-            begun()
-            get = framed("GET /none HTTP/1.1")
-            wait_until(lambda: statuses(daemon.raw(get)) == [503])  # now nobody waits
-        assert [reply.result().status for reply in busy] == [200] * 3
-    wait_until(lambda: "127.0.0.1 - - 503" in daemon.log("access_log"))
-
-
-# install.sh and the unit, below a folder and with a simulated systemctl
+# install.sh, with a simulated systemctl
 
 NAME = "lxc_autoscale_api"
-PROGRAM, UNIT = f"usr/local/bin/{NAME}.py", f"etc/systemd/system/{NAME}.service"
-SETTINGS_FILE, LOGROTATE = f"etc/lxc_autoscale_ml/{NAME}.yaml", f"etc/logrotate.d/{NAME}"
+PROGRAM = f"usr/local/bin/{NAME}.py"
+UNIT = f"etc/systemd/system/{NAME}.service"
 DROP_IN = f"{UNIT}.d/override.conf"
-SECRET = "credential-key-0123456789"
-
-# Starts and stops the daemon that the unit names, and waits until it reports that it is ready.
-SYSTEMCTL = """\
-import os, sys
-with open(os.path.dirname(os.path.abspath(__file__)) + "/calls", "a") as calls:
-    print(*sys.argv[1:], file=calls)
-if sys.argv[1] not in ("restart", "disable"):
-    sys.exit()
-
-import re, shlex, signal, socket, subprocess, time
-from pathlib import Path
-
-root, folder = Path(os.environ["DESTDIR"]), Path(__file__).parent
-unit = root / "etc/systemd/system/lxc_autoscale_api.service"
-credentials = root / "run/credentials/lxc_autoscale_api.service"
-if (folder / "pid").exists():
-    pid = (folder / "pid").read_text()
-    (folder / "pid").unlink()
-    try:
-        os.kill(int(pid), signal.SIGTERM)
-        while Path(f"/proc/{pid}/cmdline").read_text():     # that of a zombie is empty
-            time.sleep(0.01)
-    except OSError:
-        pass
-if sys.argv[1] == "restart":
-    text = "".join(path.read_text() for path in (unit, *unit.parent.glob(unit.name + ".d/*")))
-    for name, path in re.findall("^LoadCredential=(.*?):(.*)", text, re.MULTILINE):
-        credentials.mkdir(parents=True, exist_ok=True)
-        (credentials / name).write_text((root / path[1:]).read_text())
-    line = re.search("^ExecStart=(.*)", text, re.MULTILINE)[1]
-    line = line.replace("/usr/local", f"{root}/usr/local")
-    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as ready:
-        (folder / "notify").unlink(missing_ok=True)
-        ready.bind(str(folder / "notify"))
-        ready.settimeout(0.05)
-        environment = {
-            "PATH": str(folder),
-            "NOTIFY_SOCKET": str(folder / "notify"),
-            "CREDENTIALS_DIRECTORY": str(credentials),
-        }
-        with open(folder / "journal", "a") as journal:
-            settings = root / "etc/lxc_autoscale_ml/lxc_autoscale_api.yaml"
-            daemon = subprocess.Popen(
-                [*shlex.split(line), "--config", settings],
-                env=environment, stdin=subprocess.DEVNULL, stdout=journal, stderr=journal,
-            )
-        (folder / "pid").write_text(str(daemon.pid))
-        said = b""
-        while b"READY=1" not in said:
-            if daemon.poll() is not None:
-                (folder / "pid").unlink()
-                sys.exit("the service has ended")
-            try:
-                said = ready.recv(4096)
-            except socket.timeout:
-                pass
-"""
+CONFIG_FILE = f"etc/lxc_autoscale_ml/{NAME}.yaml"
+LOGROTATE = f"etc/logrotate.d/{NAME}"
 
 
 class Installer:
-    """install.sh with a copy of the project whose sample suits a test, and a host to install to."""
+    """Runs install.sh from a copy of the project, and installs below `root`."""
 
-    def __init__(self, folder):
-        self.folder, self.root, self.source = folder, folder / "root", folder / "source"
+    def __init__(self, directory):
+        self.directory = directory
+        self.root = directory / "root"
+        self.source = directory / "source"
+        self.port = free_port()
         self.root.mkdir()
         self.source.mkdir()
         for name in ("install.sh", f"{NAME}.py", f"{NAME}.service", f"{NAME}.yaml"):
             shutil.copy(HERE / name, self.source)
-        (self.source / "install.sh").chmod(0o644)  # as Ansible's copy or a download leaves it
-        self.change(".yaml", r"\bport: 5000", f"port: {free_port()}")
-        self.change(".yaml", r'host: "0.0.0.0"', 'host: "127.0.0.1"')
-        self.change(".yaml", r'"/var/log/', f'"{folder}/')
-        self.change(".yaml", r'"/etc/pve"', f'"{folder}/pve"')
-        for name, text in (
-            ("systemctl", f"#!{os.path.realpath(sys.executable)} -IS\n{SYSTEMCTL}"),
-            ("pct", "#!/bin/sh\necho 'VMID       Status     Lock         Name'\n"),
-        ):
-            (folder / name).write_text(text)
-            (folder / name).chmod(0o755)
-        link_tools(folder, SHELL_TOOLS)
+        (self.source / "install.sh").chmod(0o644)  # as after a download
+        self.edit(f"{NAME}.yaml", r"\bport: 5000", f"port: {self.port}")
+        self.edit(f"{NAME}.yaml", 'host: "0.0.0.0"', 'host: "127.0.0.1"')
+        self.edit(f"{NAME}.yaml", '"/var/log/', f'"{directory}/')
+        self.edit(f"{NAME}.yaml", '"/etc/pve"', f'"{directory}/pve"')
+        link_commands(directory, SHELL_COMMANDS)
+        systemctl = (HERE / "tools/simulated_systemctl.py").read_text()
+        write_script(directory / "systemctl", f"#!{PYTHON} -IS\n{systemctl}")
+        write_script(directory / "pct", "#!/bin/sh\n")
+        write_script(directory / "getent", "#!/bin/sh\nexit 2\n")  # so that no DNS query is sent
 
-    def change(self, ending, old, new):
-        """Replace a pattern in a file of the project."""
-        path = self.source / (NAME + ending)
-        text, count = re.subn(old, lambda _: new, path.read_text())
-        assert count, old
+    def edit(self, name, pattern, replacement):
+        """Replace a regular expression in a file of the project's copy."""
+        path = self.source / name
+        text, count = re.subn(pattern, lambda _: replacement, path.read_text())
+        assert count, f"{name} does not contain {pattern}"
         path.write_text(text)
 
+    def release_new_version(self):
+        self.edit(f"{NAME}.py", r"\Z", "# newer\n")
+
+    def add_node_certificate(self):
+        (self.directory / "pve/local").mkdir(parents=True)
+        self.edit(f"{NAME}.yaml", 'host: "127.0.0.1"', 'host: "0.0.0.0"')
+        return make_certificate(self.directory / "pve/local", "pve-ssl")
+
     def run(self, *arguments, **environment):
-        return run(
-            ["sh", "source/install.sh", *arguments],
-            cwd=self.folder,
-            env={
-                **os.environ,
-                "PATH": str(self.folder),
-                "DESTDIR": str(self.root),
-                "SYSTEMCTL": str(self.folder / "systemctl"),
-                "PVE_DIR": str(self.folder / "pve"),
-                "TMPDIR": str(self.folder),
-                **environment,
-            },
-        )
+        environment = {
+            "PATH": str(self.directory),
+            "DESTDIR": str(self.root),
+            "SYSTEMCTL": str(self.directory / "systemctl"),
+            "PVE_DIR": str(self.directory / "pve"),
+            "TMPDIR": str(self.directory),
+            **environment,
+        }
+        return run(["sh", "source/install.sh", *arguments], cwd=self.directory, env=environment)
 
     def succeed(self, *arguments, **environment):
-        """Return what a run prints that must succeed."""
-        done = self.run(*arguments, **environment)
-        assert (done.returncode, done.stderr) == (0, "")
-        return done.stdout
+        """Run install.sh, which must succeed, and return its output."""
+        result = self.run(*arguments, **environment)
+        assert (result.returncode, result.stderr) == (0, "")
+        return result.stdout
+
+    def install_files(self, *arguments):
+        """Run install.sh without starting the service."""
+        return self.succeed(*arguments, SYSTEMCTL="")
 
     def write(self, path, text):
         (self.root / path).parent.mkdir(parents=True, exist_ok=True)
         (self.root / path).write_text(text)
 
     def files(self):
-        """Return the text of each installed file, without bytecode and systemd's credentials."""
+        """Return the text of each installed file, except for bytecode and credentials."""
         return {
             str(path.relative_to(self.root)): path.read_text()
             for path in self.root.rglob("*")
             if path.is_file() and not {"__pycache__", "credentials"} & set(path.parts)
         }
 
-    def calls(self):
-        path = self.folder / "calls"
+    def systemctl_calls(self):
+        path = self.directory / "calls"
         return path.read_text().splitlines() if path.exists() else []
 
-    def try_lines(self, printed, **environment):
-        """Run the lines that install.sh prints to try, and return the answers' statuses."""
-        if not shutil.which("curl"):
-            pytest.skip("curl is not installed")
-        key, *requests = re.findall("^  (KEY=.*|curl .*)", printed, re.MULTILINE)
-        # This node's own address may be one that tests have no right to use.
+    def service_is_running(self):
+        return (self.directory / "pid").exists()
+
+    def try_examples(self, output, **environment):
+        """Run the curl lines that install.sh has printed; return the `status` of each response."""
+        key, *requests = re.findall("(?m)^ +(KEY=.*|curl .*)", output)
+        # Tests only connect to loopback, and not to the address of this machine's name.
         requests = [re.sub("https://.*:", "https://127.0.0.1:", line) for line in requests]
-        lines = "\n".join([key, *requests])
-        path = {"PATH": str(self.folder)}
-        done = run(["sh", "-c", lines], env={**os.environ, **path, **environment})
-        assert done.stdout, lines + done.stderr
-        return [json.loads(line)["status"] for line in done.stdout.splitlines()]
+        environment = {"PATH": str(self.directory), **environment}
+        result = run(["sh", "-c", "\n".join([key, *requests])], env=environment)
+        return [json.loads(line)["status"] for line in result.stdout.splitlines()]
 
-
-@contextlib.contextmanager
-def installing(folder):
-    installer = Installer(folder)
-    try:
-        yield installer
-    finally:
-        if (folder / "pid").exists():
-            environment = {**os.environ, "DESTDIR": str(installer.root)}
-            subprocess.run([folder / "systemctl", "disable"], env=environment, check=True)
+    def close(self):
+        if self.service_is_running():
+            pid = int((self.directory / "pid").read_text())
+            os.kill(pid, signal.SIGKILL)
+            wait_until(lambda: has_exited(pid))
 
 
 @pytest.fixture
 def installer(tmp_path):
-    with installing(tmp_path) as installer:
+    with contextlib.closing(Installer(tmp_path)) as installer:
         yield installer
 
 
-@beside_the_others
-def test_a_new_installation_answers_and_its_key_passes_no_proxy(installer):
-    with socket.socket() as proxy:
-        proxy.bind(("127.0.0.1", 0))
-        proxy.listen()
+def test_a_new_installation_gets_a_private_key_and_is_started(installer):
+    output = installer.succeed()
+    files = installer.files()
+    assert set(files) == {PROGRAM, UNIT, CONFIG_FILE, LOGROTATE}
+    assert (installer.root / CONFIG_FILE).stat().st_mode & 0o777 == 0o600
+    key = re.search('(?m)^  api_key: "([0-9a-f]{64})"$', files[CONFIG_FILE])[1]
+    assert key not in output
+    assert "TLS" not in output, "a port on loopback needs no warning"
+    assert installer.systemctl_calls() == [
+        "daemon-reload",
+        f"enable --quiet {NAME}.service",
+        f"restart {NAME}.service",
+    ]
+
+
+@needs("curl")
+def test_neither_the_installer_nor_its_example_uses_a_proxy(installer):
+    with socket.create_server(("127.0.0.1", 0)) as proxy:
+        url = f"http://127.0.0.1:{proxy.getsockname()[1]}"
+        proxies = {"http_proxy": url, "https_proxy": url, "ALL_PROXY": url}
+        output = installer.succeed(**proxies)
+        assert installer.try_examples(output, **proxies) == ["success"]
         proxy.setblocking(False)
-        address = f"http://127.0.0.1:{proxy.getsockname()[1]}"
-        proxies = {"http_proxy": address, "https_proxy": address, "ALL_PROXY": address}
-        printed = installer.succeed(**proxies)
-        files = installer.files()
-        assert set(files) == {PROGRAM, UNIT, SETTINGS_FILE, LOGROTATE}
-        assert (installer.root / SETTINGS_FILE).stat().st_mode & 0o777 == 0o600
-        key = re.search('^  api_key: "([0-9a-f]{64})"$', files[SETTINGS_FILE], re.MULTILINE)[1]
-        assert key not in printed and "without TLS" not in printed
-        calls = ["daemon-reload", f"enable --quiet {NAME}.service", f"restart {NAME}.service"]
-        assert installer.calls() == calls
-        assert installer.try_lines(printed, **proxies) == ["success"]
         with pytest.raises(BlockingIOError):
             proxy.accept()
 
 
-@beside_the_others
-def test_an_upgrade_keeps_settings_and_removes_what_is_no_longer_used(installer):
+@needs("curl")
+def test_an_upgrade_keeps_the_configuration_and_removes_obsolete_files(installer):
     installer.succeed()
+    config = installer.files()[CONFIG_FILE].replace('host: "127.0.0.1"', 'host: "0.0.0.0"')
+    installer.write(CONFIG_FILE, re.sub("api_key: .*", f"api_key: '{OTHER_KEY}'  # mine", config))
+    installer.write(LOGROTATE, installer.files()[LOGROTATE].replace("rotate 8", "rotate 52"))
     before = installer.files()
-    before[SETTINGS_FILE] = re.sub(
-        "api_key: .*", f"api_key: '{SECRET}'  # mine", before[SETTINGS_FILE]
-    )
-    before[LOGROTATE] = before[LOGROTATE].replace("rotate 8", "rotate 52")
-    before[SETTINGS_FILE] = before[SETTINGS_FILE].replace('host: "127.0.0.1"', 'host: "0.0.0.0"')
-    for path in (SETTINGS_FILE, LOGROTATE):
-        installer.write(path, before[path])
     bytecode = f"usr/local/bin/__pycache__/{NAME}.cpython-399.pyc"
     installer.write(bytecode, "")
     installer.write(f"run/{NAME}/socket", "")
-    installer.change(".py", r"\Z", "# newer\n")
-    printed = installer.succeed()
+    installer.release_new_version()
+
+    output = installer.succeed()
+
     assert installer.files() == {**before, PROGRAM: before[PROGRAM] + "# newer\n"}
     assert not (installer.root / bytecode).exists()
-    assert "open to the network without TLS" in printed
-    assert installer.try_lines(printed) == ["success"]
+    assert output == Mentions("TLS", "tls_certificate"), "the port is open without TLS"
+    assert installer.try_examples(output) == ["success"]
 
 
-@beside_the_others
-def test_a_failed_upgrade_restores_the_previous_version(installer):
-    """An earlier upgrade was interrupted, so the installed files are not the previous version."""
-    printed = installer.succeed()
+@needs("curl")
+def test_a_failed_upgrade_after_an_interrupted_one_restores_the_last_good_version(installer):
+    output = installer.succeed()
     before = installer.files()
-    installer.change(".py", r"\Z", "# newer\n")
-    installer.change(".service", "ExecStart=.*", "ExecStart=/bin/false")
-    kill = installer.folder / "kill"
-    kill.write_text("#!/bin/sh\nkill -9 $PPID\n")
-    kill.chmod(0o755)
-    assert installer.run(SYSTEMCTL=str(kill)).returncode == -9
+    installer.release_new_version()
+    installer.edit(f"{NAME}.service", "ExecStart=.*", "ExecStart=/bin/false")
+    write_script(installer.directory / "interrupt", "#!/bin/sh\nkill -9 $PPID\n")
+    assert installer.run(SYSTEMCTL=str(installer.directory / "interrupt")).returncode == -9
     assert installer.files()[PROGRAM] != before[PROGRAM]
-    done = installer.run()
-    assert done.returncode == 1
-    assert f"the service does not start; see: journalctl -u {NAME}\n" in done.stderr
-    assert done.stderr.endswith("The previous version was restored and started.\n")
+
+    result = installer.run()
+
+    assert (result.returncode, result.stderr) == (1, Mentions(f"journalctl -u {NAME}", "restored"))
     assert installer.files() == before
-    assert installer.try_lines(printed) == ["success"]
+    assert installer.try_examples(output) == ["success"]
 
-    installer.change(".service", "ExecStart=/bin/false", re.search("ExecStart=.*", before[UNIT])[0])
-    impatient = (installer.source / "install.sh").read_text().replace("+ 60))", "+ 1))")
-    (installer.source / "install.sh").write_text(impatient)
-    (installer.folder / "pct").write_text("#!/bin/sh\necho 'no PVE/LXC.pm' >&2\nexit 2\n")
-    done = installer.run()
-    assert done.returncode == 1 and "no PVE/LXC.pm" in done.stderr, "the reason is shown"
+
+def test_an_upgrade_that_is_unhealthy_is_undone_with_the_reason(installer):
+    installer.install_files()
+    before = installer.files()
+    installer.release_new_version()
+    installer.edit("install.sh", r"\+ 60\)\)", "+ 0))")  # the time to become healthy
+    write_script(installer.directory / "pct", "#!/bin/sh\necho 'no PVE/LXC.pm' >&2\nexit 2\n")
+    result = installer.run()
+    assert (result.returncode, result.stderr) == (1, Mentions("no PVE/LXC.pm"))
     assert installer.files() == before
 
 
-@beside_the_others
-def test_refused_settings_change_nothing(installer):
-    installer.succeed()
-    text = (installer.root / SETTINGS_FILE).read_text()
-    installer.write(SETTINGS_FILE, text.replace("  port:", "  prot:"))
-    before, calls = installer.files(), installer.calls()
-    installer.change(".py", r"\Z", "# newer\n")
-    done = installer.run()
-    line = 1 + text[: text.index("  port:")].count("\n")
-    assert done.returncode == 1
-    assert done.stderr.startswith("install.sh: nothing was changed; the new version says:\n")
-    assert f"{installer.root / SETTINGS_FILE}:{line}: " in done.stderr
+def test_an_upgrade_that_rejects_the_configuration_changes_nothing(installer):
+    installer.install_files()
+    config = installer.files()[CONFIG_FILE]
+    installer.write(CONFIG_FILE, config.replace("  port:", "  prot:"))
+    before = installer.files()
+    installer.release_new_version()
+    result = installer.run()
+    line = 1 + config[: config.index("  port:")].count("\n")
+    place = f"{installer.root / CONFIG_FILE}:{line}: "
+    assert (result.returncode, result.stderr) == (1, Mentions(place))
+    assert (installer.files(), installer.systemctl_calls()) == (before, [])
+
+
+def test_an_incomplete_download_changes_nothing(installer):
     (installer.source / f"{NAME}.service").unlink()
-    assert re.search("nothing was changed; .*service is missing", installer.run().stderr)
-    assert (installer.files(), installer.calls()) == (before, calls)
+    result = installer.run()
+    assert (result.returncode, result.stderr) == (1, Mentions(f"{NAME}.service"))
+    assert (installer.files(), installer.systemctl_calls()) == ({}, [])
 
 
+@table("arguments", {"install": [], "purge": ["--purge"]})
 @pytest.mark.parametrize("section", ["lxc", "error_handling", "gunicorn"])
-def test_settings_of_the_flask_service_are_left_alone(installer, section):
-    installer.write(SETTINGS_FILE, f"server:\n  port: 5000\n{section}:\n  some: thing\n")
-    before, path = installer.files(), installer.root / SETTINGS_FILE
-    for arguments in ([], ["--purge"]):
-        done = installer.run(*arguments)
-        assert done.returncode == 1
-        assert "belongs to the Flask service of lxc_autoscale_ml" in done.stderr
-        assert f"mv {path} {path}.flask" in done.stderr
-        assert (installer.files(), installer.calls()) == (before, [])
+def test_the_configuration_of_the_flask_service_is_left_alone(installer, section, arguments):
+    config = f"server:\n  port: 5000\n{section}:\n  some: thing\n"
+    installer.write(CONFIG_FILE, config)
+    result = installer.run(*arguments)
+    path = installer.root / CONFIG_FILE
+    assert (result.returncode, result.stderr) == (1, Mentions("Flask", f"mv {path} {path}.flask"))
+    assert (installer.files(), installer.systemctl_calls()) == ({CONFIG_FILE: config}, [])
 
 
-def test_help_and_wrong_arguments_change_nothing(installer):
-    installer.write(SETTINGS_FILE, "")
-    for arguments in (["--purge", "--help"], ["--tls", "--tls"], ["purge"], [""]):
-        done = installer.run(*arguments)
-        assert (done.returncode, done.stdout) == (1, "")
-        assert done.stderr.startswith("install.sh: nothing was changed; usage: sh install.sh [-")
+@table(
+    "arguments",
+    {
+        "two options": ["--purge", "--help"],
+        "repeated option": ["--tls", "--tls"],
+        "no dashes": ["purge"],
+        "empty": [""],
+    },
+)
+def test_wrong_arguments_of_the_installer_change_nothing(installer, arguments):
+    installer.write(CONFIG_FILE, "")
+    result = installer.run(*arguments)
+    assert (result.returncode, result.stdout, result.stderr) == (1, "", Mentions("usage", "--tls"))
+    assert (installer.files(), installer.systemctl_calls()) == ({CONFIG_FILE: ""}, [])
+
+
+def test_the_installers_help_lists_its_options(installer):
     options = re.findall(r"install\.sh +(--\w+) +\w", installer.succeed("--help"))
     assert options == ["--tls", "--uninstall", "--purge", "--help"]
-    assert (installer.files(), installer.calls()) == ({SETTINGS_FILE: ""}, [])
+    assert (installer.files(), installer.systemctl_calls()) == ({}, [])
 
 
-@beside_the_others
-def test_an_installation_whose_port_is_taken(installer):
-    if not shutil.which("ss"):
-        pytest.skip("needs the command ss")
-    port = re.search(r"port: (\d+)", (installer.source / f"{NAME}.yaml").read_text())[1]
-    with socket.create_server(("127.0.0.1", int(port))):
-        done = installer.run()
-    assert done.returncode == 1 and f"port {port} is taken by the program above" in done.stderr
-    assert f"pid={os.getpid()}," in done.stderr
+@needs("ss")
+def test_the_installer_names_the_program_that_has_the_port(installer):
+    with socket.create_server(("127.0.0.1", installer.port)):
+        result = installer.run()
+    facts = Mentions(f"port {installer.port}", f"pid={os.getpid()},")
+    assert (result.returncode, result.stderr) == (1, facts)
 
 
-@beside_the_others
-def test_uninstall_keeps_settings_and_logs_and_purge_removes_them(installer):
+ADMINISTRATORS_FILES = [
+    DROP_IN,
+    f"etc/cron.d/{NAME}",
+    "etc/lxc_autoscale_ml/api_key",
+    "var/log/autoscaleapi.log",
+    "var/log/autoscaleapi_access.log.2.gz",
+    "var/log/autoscaleapi_error.log-2024",
+    "var/log/other.log",
+]
+
+
+def test_uninstall_stops_the_service_and_keeps_configuration_and_logs(installer):
     installer.succeed()
-    logs = [f"var/log/autoscaleapi{end}" for end in (".log", "_access.log.2.gz", "_error.log-2024")]
-    cron = f"etc/cron.d/{NAME}"
-    kept = {SETTINGS_FILE, DROP_IN, cron, f"{Path(SETTINGS_FILE).parent}/api_key", *logs}
-    for path in (*kept - {SETTINGS_FILE}, "var/log/other.log"):
+    for path in ADMINISTRATORS_FILES:
         installer.write(path, "")
     installer.succeed("--uninstall")
-    assert f"disable --now --quiet {NAME}.service" in installer.calls()
-    assert not (installer.folder / "pid").exists()
-    assert set(installer.files()) == {*kept, "var/log/other.log"}
-    processes = f"sys/fs/cgroup/system.slice/{NAME}.service/cgroup.procs"
-    installer.write(processes, "4711\n")
-    assert "A change still runs" in installer.succeed("--purge")
-    assert set(installer.files()) == {"var/log/other.log", processes}
-    installer.succeed("--purge")
+    assert f"disable --now --quiet {NAME}.service" in installer.systemctl_calls()
+    assert not installer.service_is_running()
+    assert set(installer.files()) == {CONFIG_FILE, *ADMINISTRATORS_FILES}
 
 
-def node_certificate(installer):
-    """Give the simulated node a certificate, and return its path without the ending."""
-    if not shutil.which("openssl"):
-        pytest.skip("openssl is not installed")
-    own = installer.folder / "pve/local/pve-ssl"
-    own.parent.mkdir(parents=True)
-    make = "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=node"
-    files = ["-out", f"{own}.pem", "-keyout", f"{own}.key"]
-    subprocess.run([*make.split(), *files], check=True, capture_output=True)
-    installer.change(".yaml", 'host: "127.0.0.1"', 'host: "0.0.0.0"')
-    return own
+def test_purge_removes_configuration_and_logs_and_can_be_repeated(installer):
+    installer.install_files()
+    for path in ADMINISTRATORS_FILES:
+        installer.write(path, "")
+    for _ in range(2):
+        installer.succeed("--purge")
+        assert set(installer.files()) == {"var/log/other.log"}
 
 
-@beside_the_others
-def test_a_new_installation_uses_the_certificate_of_the_node(installer):
-    own = node_certificate(installer)
-    printed = installer.succeed()
-    assert f'tls_certificate: "{own}.pem"' in installer.files()[SETTINGS_FILE]
-    assert installer.try_lines(printed) == ["success", "success"], "in the clear, and with TLS"
-    other = printed.replace("sha256//", "sha256//A")
-    assert installer.try_lines(other) == ["success"], "another certificate is not trusted"
-    assert "For TLS" not in installer.succeed("--tls", SYSTEMCTL="")
+def test_removal_mentions_a_change_that_is_still_running(installer):
+    usual = installer.succeed("--purge").splitlines()
+    installer.write(f"sys/fs/cgroup/system.slice/{NAME}.service/cgroup.procs", "4711\n")
+    output = installer.succeed("--purge").splitlines()
+    assert [line for line in output if line not in usual] == [Mentions("still")]
 
 
-@beside_the_others
-def test_the_address_for_other_machines(installer):
-    """That of the node's name, as /etc/hosts has it; a new installation listens there."""
-    node_certificate(installer)
-    resolver = installer.folder / "getent"
-    resolver.unlink(missing_ok=True)  # a link to this machine's command
-    for family, address, expected in [
-        ("ahostsv6", "fd77::13", "[fd77::13]"),
-        ("ahostsv4", "192.0.2.7", "192.0.2.7"),
-        ("ahostsv4", "127.0.1.1", socket.gethostname()),
-    ]:
-        resolver.write_text(f"#!/bin/sh\n[ $1 = {family} ] && echo '{address}  STREAM node'\n")
-        resolver.chmod(0o755)
-        assert f" 'https://{expected}:" in installer.succeed()
-    assert 'host: "::"' in installer.files()[SETTINGS_FILE]
+@needs("curl")
+def test_a_new_installation_uses_and_pins_the_nodes_certificate(installer):
+    certificate = installer.add_node_certificate()
+    output = installer.succeed()
+    assert f'tls_certificate: "{certificate.pem}"' in installer.files()[CONFIG_FILE]
+    assert installer.try_examples(output) == ["success", "success"], "plain HTTP, and HTTPS"
+    wrong_pin = output.replace("sha256//", "sha256//A")
+    assert installer.try_examples(wrong_pin) == ["success"], "only plain HTTP"
+    assert "tls_certificate" not in installer.install_files("--tls"), "TLS is already set up"
 
 
-@beside_the_others
-def test_tls_does_not_change_settings_that_are_there(installer):
-    installer.succeed(SYSTEMCTL="")
+@table(
+    "database, address, in_url, listens_on",
+    {
+        "IPv6 only": ("ahostsv6", "fd77::13", "[fd77::13]", "::"),
+        "IPv4": ("ahostsv4", "192.0.2.7", "192.0.2.7", "0.0.0.0"),
+        "loopback only": ("ahostsv4", "127.0.1.1", socket.gethostname(), "0.0.0.0"),
+    },
+)
+def test_the_installer_prints_the_address_of_the_nodes_name(
+    installer, database, address, in_url, listens_on
+):
+    installer.add_node_certificate()
+    getent = f"#!/bin/sh\n[ $1 = {database} ] && echo '{address}  STREAM node'\n"
+    write_script(installer.directory / "getent", getent)
+    assert f"https://{in_url}:{installer.port}/" in installer.succeed()
+    assert f'\n  host: "{listens_on}"' in installer.files()[CONFIG_FILE]
+
+
+def test_the_tls_option_only_advises_if_a_configuration_exists(installer):
+    installer.install_files()
     before = installer.files()
-    printed = installer.succeed("--tls", SYSTEMCTL="")
-    assert f"  tls_certificate: {installer.folder}/pve/local/pve-ssl.pem\n" in printed
+    output = installer.install_files("--tls")
+    assert f"  tls_certificate: {installer.directory}/pve/local/pve-ssl.pem\n" in output
     assert installer.files() == before
 
 
-@beside_the_others
-def test_a_key_that_is_a_credential_passes_an_upgrade(installer):
-    installer.succeed(SYSTEMCTL="")
-    line = "LoadCredential=api_key:/etc/key\n"
-    unit = installer.files()[UNIT].replace("[Service]\n", f"[Service]\n{line}")
-    installer.write(SETTINGS_FILE, re.sub("  api_key: .*\n", "", installer.files()[SETTINGS_FILE]))
-    installer.write(UNIT, unit)
-    installer.write("etc/key", f"{SECRET}\n")
+CREDENTIAL = "[Service]\nLoadCredential=api_key:/etc/key\n"
+
+
+def install_with_credential(installer):
+    installer.install_files()
+    installer.write(CONFIG_FILE, re.sub("  api_key: .*\n", "", installer.files()[CONFIG_FILE]))
+    installer.write("etc/key", OTHER_KEY + "\n")
+    installer.write(UNIT, installer.files()[UNIT].replace("[Service]\n", CREDENTIAL))
+
+
+def test_an_upgrade_does_not_overwrite_a_credential_in_the_unit(installer):
+    install_with_credential(installer)
     before = installer.files()
-    done = installer.run()
-    assert done.returncode == 1
-    assert f'Run "systemctl edit {NAME}", enter [Service] and that line' in done.stderr
-    assert (installer.files(), installer.calls()) == (before, [])
-    installer.write(DROP_IN, f"[Service]\n{line}")
-    printed = installer.succeed()
-    assert installer.try_lines(printed) == ["success"]
+    result = installer.run()
+    assert (result.returncode, result.stderr) == (1, Mentions(f"systemctl edit {NAME}"))
+    assert (installer.files(), installer.systemctl_calls()) == (before, [])
+
+
+@needs("curl")
+def test_an_upgrade_works_with_a_credential_in_a_drop_in(installer):
+    install_with_credential(installer)
+    installer.write(DROP_IN, CREDENTIAL)
+    assert installer.try_examples(installer.succeed()) == ["success"]
     assert installer.files()[UNIT] == (HERE / f"{NAME}.service").read_text()
 
 
-def test_the_unit_restricts_no_command():
-    """Every directive must be one that does not keep pct from anything."""
-    text = (HERE / f"{NAME}.service").read_text()
-    service = text.partition("[Service]\n")[2].partition("[Install]\n")[0]
-    harmless = """Type ExecStart ExecReload Restart RestartSec RestartPreventExitStatus WatchdogSec
-        Environment KillMode SendSIGKILL TimeoutStopSec LimitCORE LimitNOFILE TasksMax OOMPolicy
-        KeyringMode"""
-    found = re.findall("^([A-Za-z]+)=", service, re.MULTILINE)
-    assert found and set(found) <= set(harmless.split())
-
-
-@pytest.mark.parametrize("line", ["sh -n", "bash -n", "shellcheck", "systemd-analyze verify"])
-def test_tools_accept_the_script_and_the_unit(installer, line):
-    if not shutil.which(line.split()[0]):
-        pytest.skip(f"{line.split()[0]} is not installed")
-    installer.change(".service", "=/(usr/)?bin/[^ ]*", "=/bin/true")
-    name = f"{NAME}.service" if "systemd" in line else "install.sh"
-    done = run([*line.split(), installer.source / name])
-    assert (done.returncode, done.stdout + done.stderr) == (0, "")
+@pytest.mark.parametrize(
+    "command",
+    [
+        pytest.param(["sh", "-n", "install.sh"], id="sh"),
+        pytest.param(["bash", "-n", "install.sh"], id="bash", marks=needs("bash")),
+        pytest.param(["shellcheck", "install.sh"], id="shellcheck", marks=needs("shellcheck")),
+        pytest.param(
+            ["systemd-analyze", "verify", f"./{NAME}.service"],
+            id="systemd-analyze",
+            marks=needs("systemd-analyze"),
+        ),
+    ],
+)
+def test_linters_accept_the_installer_and_the_unit(installer, command):
+    installer.edit(f"{NAME}.service", "=/(usr/)?bin/[^ ]*", "=/bin/true")
+    result = run(command, cwd=installer.source)
+    assert (result.returncode, result.stdout + result.stderr) == (0, "")
