@@ -1727,7 +1727,7 @@ def test_the_longest_idle_connection_makes_room_for_a_new_one(start):
         idle = []
         for _ in range(3):
             idle.append(stack.enter_context(open_keep_alive(api)))
-            time.sleep(0.2)  # a connection becomes idle a moment after its response was sent
+            time.sleep(0.3)  # a connection becomes idle a moment after its response was sent
         assert api.get("/routes").status == 200
         assert idle[0].recv(1) == b""
         for sock in idle[1:]:
@@ -2339,7 +2339,7 @@ HA_START = "ha-manager set ct:104 --state started"
         ),
     },
 )  # fmt: skip
-def test_a_change_under_ha_takes_has_plans_into_account(api, container, kind, commands, running):
+def test_the_commands_depend_on_what_ha_is_about_to_do(api, container, kind, commands, running):
     api.host.add(104, snapshots=["old"], **container)
     assert_success(change(api, kind), TEXT)
     assert (api.host.changes(), api.host.is_running(104)) == (commands, running)
@@ -2930,12 +2930,16 @@ def has_exited(pid):
         return True
 
 
+def children_of(pid):
+    paths = Path(f"/proc/{pid}/task").glob("*/children")
+    return [int(child) for path in paths for child in path.read_text().split()]
+
+
 def test_a_health_check_that_hangs_is_killed(start):
     api = start(proxmox={"read_timeout_seconds": 1})
     with api.host.hold("list", "all"):
         assert_health(api.get("/health/check"), False, Mentions("1 s"))
-        pid = api.host.wait_until_held("list", "all")
-        wait_until(lambda: has_exited(pid))
+        wait_until(lambda: all(map(has_exited, children_of(api.process.pid))))
 
 
 @contextlib.contextmanager
@@ -3829,9 +3833,10 @@ def test_a_renewed_certificate_is_used_for_new_connections(start, certificate, t
             return sock.getpeercert()["subject"][0][0][1]
 
     with open_keep_alive(client) as old_connection:
-        os.mkfifo(tmp_path / "fifo")
-        os.rename(tmp_path / "fifo", certificate.key)  # as if /etc/pve hung for a while
+        os.unlink(certificate.key)
         wait_until(lambda: api.log("error_log") == Mentions("certificate"))
+        os.mkfifo(certificate.key)  # as if /etc/pve hung for a while
+        api.wait_for_log("pve-cluster", "error_log")
         assert served_name() == "localhost"
         os.rename(renewed.pem, certificate.pem)
         os.rename(renewed.key, certificate.key)
@@ -4021,7 +4026,7 @@ def init_pid(network):
     """A process that looks like a container's init: PID 1 in its namespace, and on `network`."""
     command = [*network.prefix, "unshare", "--pid", "--fork", "cat"]
     with subprocess.Popen(command, stdin=subprocess.PIPE) as parent:  # cat exits at end of input
-        yield int(wait_until(Path(f"/proc/{parent.pid}/task/{parent.pid}/children").read_text))
+        yield wait_until(lambda: children_of(parent.pid))[0]
 
 
 def add_with_init(host, pid, cgroup="init.scope", **settings):

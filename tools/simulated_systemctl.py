@@ -2,6 +2,7 @@
 
 `restart` starts the daemon that the installed unit names and waits until it is ready. `disable`
 stops it. Every call is logged. The state is kept in the directory that contains $DESTDIR.
+Most calls do nothing else, so the functions import what they need themselves.
 """
 
 import os
