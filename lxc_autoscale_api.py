@@ -54,7 +54,8 @@ from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from concurrent.futures import TimeoutError as FutureTimeout
 from contextlib import contextmanager, suppress
-from functools import lru_cache, wraps
+from dataclasses import dataclass, field, fields, is_dataclass, replace
+from functools import cached_property, lru_cache, wraps
 from glob import glob
 from http.server import ThreadingHTTPServer
 from queue import Empty, Full, Queue, SimpleQueue
@@ -68,6 +69,7 @@ SAMPLE_KEY = "your-secret-api-key"
 
 # Limits
 
+MIN_ID, MAX_ID = 100, 999999  # of a container
 MAX_HEAD = 32768  # bytes of a request line and its headers
 MAX_BODY = 65536  # bytes of a body
 MAX_DETAILS = 4000  # characters of a command's output in an answer
@@ -95,14 +97,14 @@ RESPONSE_SECONDS = 30  # for the client to receive a response
 MIB = 1 << 20
 GIB = 1 << 30
 T = TypeVar("T")
-Row = dict[str, Any]  # a JSON object
+JSON = dict[str, Any]  # a JSON object
+Row = JSON
 Texts = dict[str, str]  # such as headers, by their names in small letters
 Containers = dict[int, "Container"]  # by id
 
 # What the daemon knows while it runs
 
 log = logging.getLogger("lxc_autoscale_api")
-settings: Row = {}  # by name, such as "server.port"; a reload changes them
 operations: dict[str, Operation] = {}  # the last ones by id, the newest at the end
 turns = threading.Condition()  # guards them; notified when one may have got its turn
 stopping = threading.Event()  # the daemon stops: nothing more begins
@@ -748,7 +750,7 @@ class Operation:
             del self.ahead[0]
         if self.ahead:
             return Problem(409, f"VM {self.vm_id} is busy with: {self.ahead[0]}")
-        most: int = settings["proxmox.max_commands"] or max(4, 2 * (os.cpu_count() or 1))
+        most: int = config.proxmox.max_commands or max(4, 2 * (os.cpu_count() or 1))
         busy = [other for other in operations.values() if other.busy_since]
         if self.route.is_heavy:
             most = max(1, most * 3 // 4)  # the others are for power requests and settings
@@ -805,8 +807,9 @@ class Operation:
 
     def wait_for_answer(self, sock: socket.socket) -> Answer:
         """Wait as long as the settings say, counted from its turn."""
-        kind = "change" if self.route.scales else "long_change"
-        seconds = settings[f"proxmox.{kind}_timeout_seconds"]
+        seconds = config.proxmox.long_change_timeout_seconds
+        if self.route.scales:
+            seconds = config.proxmox.change_timeout_seconds
         while not self.done.wait(1):
             error = ""
             if self.began and time.monotonic() > self.began + seconds:
@@ -1054,7 +1057,7 @@ def execute(argv: list[str], reads: bool) -> Step:
     except OSError as error:
         raise Problem(503, f"{argv[0]} cannot be started: {error.strerror}") from None
     with out, err:
-        seconds: int = settings["proxmox.read_timeout_seconds"]
+        seconds: int = config.proxmox.read_timeout_seconds
         try:
             process.wait(seconds if reads else None)
         except subprocess.TimeoutExpired:
@@ -1167,7 +1170,7 @@ def show_node(node_name: str) -> Answer:
         raise Problem(404, f"Node '{node_name}' does not exist; known: {', '.join(nodes)}")
     node = nodes[node_name]
     files = [MEMINFO, "/proc/loadavg", "/proc/uptime", "/proc/stat"]
-    if not readers[node_name].acquire(timeout=settings["proxmox.read_timeout_seconds"]):
+    if not readers[node_name].acquire(timeout=config.proxmox.read_timeout_seconds):
         raise Problem(503, f"Too many requests wait for node '{node_name}'")
     try:
         texts = fetch_files(node, [*files, "/usr/share/perl5/PVE/pvecfg.pm"])
@@ -1204,7 +1207,7 @@ def show_config(vm_id: int) -> Answer:
     installed = figures(read_text(MEMINFO))["MemTotal"] * 1024
     if not ct.node.local:
         installed = reports().get(("node", ct.node.name), {}).get("memory") or 1 << 60
-    cores = settings["containers.max_cores"]
+    cores = config.containers.max_cores
     mountpoints = []
     for disk, text in ct.values.items():
         if re.fullmatch("mp[0-9]+", disk):
@@ -1215,7 +1218,7 @@ def show_config(vm_id: int) -> Answer:
                 volume=text.split(",")[0].removeprefix("volume="),
             )
             mountpoints.append(point)
-    memory = min(settings["containers.max_memory_mb"], installed // MIB)
+    memory = min(config.containers.max_memory_mb, installed // MIB)
     row = Row(
         vm_id=vm_id,
         lxc_id=vm_id,
@@ -1468,18 +1471,18 @@ def parse_reports(document: str) -> dict[tuple[str, str], Row]:
     """Read /etc/pve/.rrd; return the last reports by kind, and the id or name."""
     reports: dict[tuple[str, str], Row] = {}
     line = r"(?m)^pve[\d.]*-(vm|node)(?:-[\d.]+)?/([^:\n]+):(.*)$"
-    for kind, name, fields in re.findall(line, document):
+    for kind, name, row in re.findall(line, document):
         with suppress(ValueError, KeyError, TypeError):  # a damaged line counts as none
             report: Row = {}
-            for field, text in zip(REPORT_FIELDS[kind].split(), fields.split(":")):
-                report[field] = text if field in REPORT_TEXTS else number(text)
+            for key, text in zip(REPORT_FIELDS[kind].split(), row.split(":")):
+                report[key] = text if key in REPORT_TEXTS else parse_number(text)
             # For some minutes after an upgrade or a migration there may be two.
             if report["time"] > reports.get((kind, name), {"time": -1})["time"]:
                 reports[kind, name] = report
     return reports
 
 
-def number(text: str) -> float | None:
+def parse_number(text: str) -> float | None:
     """Return the number that a text is, None for U (unknown)."""
     return int(text) if text.isdecimal() else None if text == "U" else float(text)
 
@@ -1534,7 +1537,7 @@ def read_texts(paths: list[str]) -> list[str | None]:
 
 
 def pve_path(name: str) -> str:
-    return f"{settings['proxmox.pve_dir']}/{name}"
+    return f"{config.proxmox.pve_dir}/{name}"
 
 
 def attempts(seconds: float) -> Iterator[None]:
@@ -1636,7 +1639,7 @@ def cpus_of(node: Node) -> int | None:
 
 def managed_nodes() -> list[Node]:
     nodes = cluster()[2]
-    return nodes if settings["proxmox.cluster"] == "auto" else nodes[:1]
+    return nodes if config.proxmox.cluster == "auto" else nodes[:1]
 
 
 @in_time
@@ -1660,15 +1663,15 @@ def ha_state(vm_id: int) -> tuple[str, str, bool] | None:
 @in_time
 def free_ids() -> Iterator[int]:
     """Return the ids for a new clone, the lowest first: allowed, and free in the cluster."""
-    taken = {*guests(), *settings["containers.protected"]}
+    taken = {*guests(), *config.containers.protected}
     found = re.search(r"(?m)^next-id: *(\S+)", read_pve("datacenter.cfg") or "")
     low, high = (to_int(option(found and found[1], name)) for name in ("lower", "upper"))
-    ids = sorted(settings["containers.allowed"]) or range(low or 100, high or 1000000)
+    ids = sorted(config.containers.allowed) or range(low or 100, high or 1000000)
     return (vm_id for vm_id in ids if vm_id not in taken)
 
 
 def cgroup(vm_id: int, version: str = "") -> str:
-    return f"{settings['proxmox.cgroup_dir']}{version}/lxc/{vm_id}"
+    return f"{config.proxmox.cgroup_dir}{version}/lxc/{vm_id}"
 
 
 def pid_counts(vm_id: int) -> list[str]:
@@ -1709,7 +1712,7 @@ def usage_of(vm_id: int) -> Row:
     for file, name, find_all in FINDERS:
         text = texts[file]
         if text is not None:
-            uses[name] = sum(map(number, find_all(text)))  # there may be several disks
+            uses[name] = sum(map(parse_number, find_all(text)))  # there may be several disks
     if "page_cache" in uses and "memory_current" in uses:
         uses["memory_used"] = uses["memory_current"] - uses["page_cache"]
     return uses
@@ -1907,8 +1910,8 @@ class RateLimiter:
 
     def admit(self, client: str) -> Texts:
         """Count a request; return the rate limit's headers, or raise Problem 429."""
-        limit = settings["rate_limiting.max_requests_per_minute"]
-        window = settings["rate_limiting.time_window_seconds"]
+        limit = config.rate_limiting.max_requests_per_minute
+        window = config.rate_limiting.time_window_seconds
         with self.lock:
             now = time.monotonic()
             while self.clients and next(iter(self.clients.values()))[-1] <= now - window:
@@ -1962,7 +1965,7 @@ def counted_as(address: str) -> str:
 
 
 def is_trusted(address: str) -> bool:
-    return any(ip_of(address) in network for network in settings["server.trusted_proxies"])
+    return any(ip_of(address) in network for network in config.server.proxy_networks)
 
 
 def client_of(headers: Texts, address: str) -> tuple[str, bool]:
@@ -2149,7 +2152,7 @@ OPEN_PATHS = ("/", "/health/check", "/metrics")  # a setting decides on the last
 def is_open(path: str) -> bool:
     """Return whether a path needs no key."""
     if path == "/metrics":
-        return bool(settings["authentication.metrics"] == "open")
+        return config.authentication.metrics == "open"
     return path in OPEN_PATHS
 
 
@@ -2157,10 +2160,10 @@ def answer(request: Handler) -> Answer:
     """Return the answer to a request, whatever happens."""
     headers: Texts = {}
     is_change = request.method in ("POST", "DELETE")
-    needs_key = settings["authentication.enabled"] and not is_open(request.path)
+    needs_key = config.authentication.enabled and not is_open(request.path)
     scrapes = request.path == "/metrics" and not needs_key
     try:
-        if settings["rate_limiting.enabled"] and request.limited and not scrapes:
+        if config.rate_limiting.enabled and request.limited and not scrapes:
             headers = limiter.admit(counted_as(request.client))
         if request.exposed and (needs_key or key_of(request)):
             address = f"https://{request.headers.get('host', 'NAME:PORT')}"
@@ -2193,13 +2196,13 @@ def authenticate(request: Handler) -> str:
     """Return the fingerprint of a request's key; Problem 401, or 403 if it may only read."""
     given = key_of(request)
     # This takes the same time, no matter how much of a key is right.
-    known = settings["keys"].items()
-    fitting = [reads for key, reads in known if hmac.compare_digest(key.encode(), given.encode())]
+    keys = config.authentication
+    fitting = [key for key in keys.all_keys if hmac.compare_digest(key.encode(), given.encode())]
     if not fitting:
         metrics.add("api_auth_failures_total")
         headers = {"WWW-Authenticate": 'ApiKey realm="lxc_autoscale_api"'}
         raise Problem(401, "Missing or invalid API key", headers)
-    if fitting[0] and request.method in ("POST", "DELETE"):
+    if given in keys.read_only_keys and request.method in ("POST", "DELETE"):
         raise Problem(403, "This key may only read")
     return fingerprint(given)
 
@@ -2220,7 +2223,7 @@ def dispatch(request: Handler, key: str) -> Answer:
     elif request.path not in OPEN_PATHS:
         # Monitors and browsers add a query; but a parameter of this API is a mistake.
         pairs = parse_qsl(request.query)
-        sent = [pair for pair in pairs if OTHER_NAMES.get(pair[0], pair[0]) in PARAMETERS]
+        sent = [pair for pair in pairs if ALIASES.get(pair[0], pair[0]) in PARAMETERS]
     if route.method == "GET":
         result: Answer = route.call(**read_parameters(route, sent))
         return result
@@ -2251,95 +2254,136 @@ def check_allowed(values: Row) -> None:
     ip, gateway = values.get("ip", "dhcp"), values.get("gateway")
     if gateway and (ip == "dhcp" or (":" in ip) != (":" in gateway)):
         raise Problem(400, "Invalid gateway: it needs a static ip of the same kind")
-    allowed = settings["containers.allowed"]
+    allowed = config.containers.allowed
     for vm_id in vm_ids:
-        if vm_id in settings["containers.protected"]:
+        if vm_id in config.containers.protected:
             raise Problem(403, f"VM {vm_id} is protected (containers.protected)")
         if allowed and vm_id not in allowed:
             raise Problem(403, f"VM {vm_id} may not be changed (containers.allowed)")
     limits = {"cores": "max_cores", "memory": "max_memory_mb", "swap": "max_memory_mb"}
     for name, setting in limits.items():
-        most = settings[f"containers.{setting}"]
+        most = getattr(config.containers, setting)
         if values.get(name, 0) > most:
             raise Problem(400, f"Invalid {name}: at most {most} (containers.{setting})")
 
 
-# Parameters
-
-Schema = dict[str, Any]  # a JSON Schema; its `description` is also what an error says
+# Validation of parameters and settings
 
 
-def whole(low: int, high: int, unit: str = "") -> Schema:
-    rule = f"an integer between {low} and {high}{unit}"
-    return {"type": "integer", "minimum": low, "maximum": high, "description": rule}
+class Rule(NamedTuple):
+    """The values that a parameter or a setting accepts."""
+
+    description: str  # completes "must be …" in an error
+    schema: JSON  # the same as a JSON Schema, for /openapi.json
+    parse: Callable[[object], Any]  # returns the value in its type, or None if it is invalid
 
 
-def one_of(*choices: str) -> Schema:
-    return {"type": "string", "enum": choices, "description": " or ".join(choices)}
+def number(low: int, high: int, description: str) -> Rule:
+    """Accept a number, also as a string of ASCII digits."""
+
+    def parse(value: object) -> float | None:
+        found = re.fullmatch(r"[0-9]{1,15}(\.[0-9]{1,20})?", scalar_text(value))
+        if not found or not low <= float(found[0]) <= high:
+            return None
+        size = float(found[0])
+        return int(size) if size.is_integer() else size
+
+    return Rule(description, {"type": "number", "minimum": low, "maximum": high}, parse)
 
 
-def words(pattern: str, longest: int, rule: str, **more: str) -> Schema:
-    schema = {"type": "string", "pattern": f"^{pattern}$", "maxLength": longest, **more}
-    return {**schema, "description": rule}
+def integer(low: int, high: int, note: str = "", **schema: Any) -> Rule:
+    """Accept an integer, also as "4" or 4.0: clients take ids from JSON keys and compute sizes."""
+
+    def parse(value: object) -> int | None:
+        found = re.fullmatch(r"([0-9]{1,15})(\.0{1,9})?", scalar_text(value))
+        return int(found[1]) if found and low <= int(found[1]) <= high else None
+
+    description = f"an integer between {low} and {high}" + (f" ({note})" if note else "")
+    return Rule(description, {"type": "integer", "minimum": low, "maximum": high, **schema}, parse)
+
+
+def string(pattern: str, max_length: int, description: str) -> Rule:
+    def parse(value: object) -> str | None:
+        if not isinstance(value, str) or len(value) > max_length:
+            return None
+        has_surrogate = re.search("[\ud800-\udfff]", value)  # JSON allows it, UTF-8 does not
+        return value if re.fullmatch(pattern, value) and not has_surrogate else None
+
+    schema = {"type": "string", "pattern": f"^{pattern}$", "maxLength": max_length}
+    return Rule(description, schema, parse)
+
+
+def ip_string(pattern: str, max_length: int, description: str) -> Rule:
+    """Accept a string that matches the pattern and is an IP address, an IP network or `dhcp`."""
+    rule = string(pattern, max_length, description)
+
+    def parse(value: object) -> str | None:
+        text: str | None = rule.parse(value)
+        if text and text != "dhcp":
+            try:
+                ipaddress.ip_interface(text)
+            except ValueError:
+                return None
+        return text
+
+    return Rule(description, {**rule.schema, "format": "ip"}, parse)
+
+
+def one_of(*choices: str) -> Rule:
+    def parse(value: object) -> str | None:
+        text = scalar_text(value).lower()
+        if BOOLEANS.get(text) is False:  # YAML tools rewrite `off` as `false`
+            text = "off"
+        return next((choice for choice in choices if choice.lower() == text), None)
+
+    return Rule(" or ".join(choices), {"type": "string", "enum": choices}, parse)
+
+
+def scalar_text(value: object) -> str:
+    return str(value) if isinstance(value, (str, int, float)) else ""
 
 
 # How Proxmox, YAML and templates write booleans.
 BOOLEANS = dict.fromkeys(("true", "yes", "on", "1"), True)
 BOOLEANS |= dict.fromkeys(("false", "no", "off", "0"), False)
-NAME, PLAIN = "[A-Za-z0-9_][A-Za-z0-9_-]*", "letters, digits, - or _, not starting with -"
-LABEL = "[A-Za-z0-9]([A-Za-z0-9_-]*[A-Za-z0-9])?"
+BOOLEAN = Rule(
+    "true or false", {"type": "boolean"}, lambda value: BOOLEANS.get(scalar_text(value).lower())
+)
+NAME = "[A-Za-z0-9_][A-Za-z0-9_-]*"  # pct would take a name that starts with - for an option
+DNS_LABEL = "[A-Za-z0-9]([A-Za-z0-9_-]*[A-Za-z0-9])?"
 DISK = "(rootfs|mp([0-9]|[1-9][0-9]|1[0-9]{2}|2[0-4][0-9]|25[0-5]))"
-TEXT = r"[^\x00-\x09\x0b\x0c\x0e-\x1f\x7f-\x9f]*"
-# Proxmox takes no prefix shorter than 8 in net0.
-INTERFACE = "(dhcp|[0-9A-Fa-f:.]+/([89]|[1-9][0-9]|1[0-2][0-9]))"
-FLAG: Schema = {"type": "boolean", "description": "true or false"}
-PARAMETERS: dict[str, Schema] = {
-    "vm_id": whole(100, 999999) | {"examples": [999999]},
-    "new_vm_id": whole(100, 999999, " (a free one if it is not given)"),
-    "new_vm_name": words(rf"{LABEL}(\.{LABEL})*", 63, "a host name of 1 to 63 characters"),
-    "cores": whole(1, 128),
-    "memory": whole(64, 1048576, " (MB)"),
-    "swap": whole(0, 1048576, " (MB)"),
-    "disk_size": whole(1, 16384, " (GB by which the disk grows)"),  # ext4 ends at 16 TB
-    "disk": words(DISK, 6, "rootfs (the default), or mp0 to mp255"),
-    "current_size": {**whole(0, 1 << 40), "type": "number", "description": "the size now, in GB"},
-    "snapshot_name": words(NAME, 100, f"1 to 100 {PLAIN}"),
-    "description": words(TEXT, 1024, "at most 1024 characters, no control characters"),
-    "start": FLAG,
-    "full": FLAG,
-    "ip": words(INTERFACE, 50, "dhcp, or such as 192.0.2.5/24", format="ip"),
-    "gateway": words("[0-9A-Fa-f:.]+", 45, "an address, such as 192.0.2.1", format="ip"),
-    "storage": words("[A-Za-z][A-Za-z0-9._-]+", 100, "the name of a storage"),
-    "timeout": whole(1, 3600, " (seconds; 60 if it is not given)"),
-    "node_name": words(NAME, 50, f"1 to 50 {PLAIN}"),
-    "id": words("[0-9A-Fa-f]{16}", 16, "16 hexadecimal digits"),
+PRINTABLE_LINES = r"[^\x00-\x09\x0b\x0c\x0e-\x1f\x7f-\x9f]*"
+# Proxmox accepts no prefix shorter than 8 in net0.
+DHCP_OR_CIDR = "(dhcp|[0-9A-Fa-f:.]+/([89]|[1-9][0-9]|1[0-2][0-9]))"
+PARAMETERS = {
+    "vm_id": integer(MIN_ID, MAX_ID, examples=[MAX_ID]),
+    "new_vm_id": integer(MIN_ID, MAX_ID, "default: the lowest free id"),
+    "new_vm_name": string(rf"{DNS_LABEL}(\.{DNS_LABEL})*", 63, "a hostname of 1 to 63 characters"),
+    "cores": integer(1, 128),
+    "memory": integer(64, 1048576, "MB"),
+    "swap": integer(0, 1048576, "MB"),
+    "disk_size": integer(1, 16384, "GB to add"),  # ext4 ends at 16 TB
+    "disk": string(DISK, 6, "rootfs (the default) or mp0 to mp255"),
+    "current_size": number(0, 1 << 40, "the disk's current size in GB"),
+    # pct enforces the exact rule, so this pattern only has to make the name safe to pass on.
+    "snapshot_name": string(NAME, 100, "2 to 40 letters, digits, - or _, starting with a letter"),
+    "description": string(PRINTABLE_LINES, 1024, "at most 1024 characters, no control characters"),
+    "start": BOOLEAN,
+    "full": BOOLEAN,
+    "ip": ip_string(DHCP_OR_CIDR, 50, "dhcp or an address in CIDR notation, such as 192.0.2.5/24"),
+    "gateway": ip_string("[0-9A-Fa-f:.]+", 45, "an IP address, such as 192.0.2.1"),
+    "storage": string("[A-Za-z][A-Za-z0-9._-]+", 100, "a storage id, such as local-lvm"),
+    "timeout": integer(1, 3600, "seconds; default: 60"),
+    "node_name": string(NAME, 50, "1 to 50 letters, digits, - or _, not starting with -"),
+    "id": string("[0-9A-Fa-f]{16}", 16, "16 hexadecimal digits"),
 }
-OTHER_NAMES = {"lxc_id": "vm_id", "container_id": "vm_id", "new_lxc_id": "new_vm_id"}
-OTHER_NAMES |= {"new_lxc_name": "new_vm_name", "hostname": "new_vm_name"}
-
-
-def convert(value: Any, schema: Schema) -> Any:
-    """Return a value in the type of its schema, None if it does not fit."""
-    text = str(value) if isinstance(value, (str, int, float)) else ""
-    kind = schema["type"]
-    if kind == "boolean":
-        return BOOLEANS.get(text.lower())
-    if kind != "string":
-        fraction = "0{1,9}" if kind == "integer" else "[0-9]{1,20}"
-        size = float(text) if re.fullmatch(rf"[0-9]{{1,15}}(\.{fraction})?", text) else -1.0
-        fits = schema["minimum"] <= size <= schema["maximum"]
-        return (int(size) if size.is_integer() else size) if fits else None
-    if "enum" in schema:
-        written = "off" if BOOLEANS.get(text.lower()) is False else text.lower()
-        return next((word for word in schema["enum"] if word.lower() == written), None)
-    fits = isinstance(value, str) and len(text) <= schema["maxLength"]
-    if not fits or not re.fullmatch(schema["pattern"], text) or re.search("[\ud800-\udfff]", text):
-        return None
-    with suppress(ValueError):
-        if "format" in schema and text != "dhcp":
-            ipaddress.ip_interface(text)
-        return text
-    return None
+ALIASES = {
+    "lxc_id": "vm_id",
+    "container_id": "vm_id",
+    "new_lxc_id": "new_vm_id",
+    "new_lxc_name": "new_vm_name",
+    "hostname": "new_vm_name",
+}
 
 
 def read_parameters(route: Endpoint, sent: Iterable[tuple[str, Any]]) -> Row:
@@ -2347,20 +2391,20 @@ def read_parameters(route: Endpoint, sent: Iterable[tuple[str, Any]]) -> Row:
     known = route.parameters
     values: Row = {}
     for given, value in sent:
-        name = OTHER_NAMES.get(given, given)
+        name = ALIASES.get(given, given)
         if name not in known:
             shown = f" '{given}'" if re.fullmatch("[A-Za-z_]{1,32}", given) else ""  # or a key?
             raise Problem(400, f"Unknown parameter{shown}; known: {', '.join(known) or 'none'}")
         if value is None and not known[name]:
             continue  # generated clients send optional parameters as null
-        value = convert(value, PARAMETERS[name])
+        value = PARAMETERS[name].parse(value)
         if value is None:
-            raise Problem(400, f"Invalid {given}: must be {PARAMETERS[name]['description']}")
+            raise Problem(400, f"Invalid {given}: must be {PARAMETERS[name].description}")
         if values.setdefault(name, value) != value:
             raise Problem(400, f"Invalid {given}: {name} is given with two values")
     for name, required in known.items():
         if required and name not in values:
-            raise Problem(400, f"Missing {name}: must be {PARAMETERS[name]['description']}")
+            raise Problem(400, f"Missing {name}: must be {PARAMETERS[name].description}")
     return {name: values[name] for name in known if name in values}
 
 
@@ -2431,7 +2475,7 @@ CHANGE_HEADERS = {
     "Prefer": "respond-async: answer 202 at once",
     "Idempotency-Key": "a text; another request with it does nothing more",
 }
-TYPES: dict[str, Schema] = {
+TYPES: dict[str, JSON] = {
     "text": {"type": "string"},
     "outcome": {"type": "string", "enum": [NOTHING_DONE, INCOMPLETE, RUNNING, UNKNOWN]},
     "time": {"type": "string", "format": "date-time"},
@@ -2441,7 +2485,7 @@ TYPES: dict[str, Schema] = {
 }
 
 
-def schema_of(kind: str) -> Schema:
+def schema_of(kind: str) -> JSON:
     """Return the JSON Schema of a type such as `text`, `MB?` or `[Snapshot]`, or of fields."""
     if ":" in kind:
         fields = dict(field.split(":") for field in kind.split())
@@ -2470,7 +2514,10 @@ def describe(path: str, route: Endpoint) -> Row:
         responses["503"] = response("Proxmox's commands do not work.", "Health")
     if path in OPEN_PATHS:
         row["security"] = [{}, {"header": []}] if path == "/metrics" else []
-    fields = {name: PARAMETERS[name] for name in route.parameters}
+    rules = {name: PARAMETERS[name] for name in route.parameters}
+    fields = {
+        name: {**rule.schema, "description": rule.description} for name, rule in rules.items()
+    }
     required = [name for name, needed in route.parameters.items() if needed]
     if route.method == "POST":
         # Some pages send this as it is: an id that nobody has, and no value that nobody typed.
@@ -2615,7 +2662,7 @@ class Server(ThreadingHTTPServer):
     request_queue_size = 512
 
     def __init__(self) -> None:
-        host: str = settings["server.host"]
+        host: str = config.server.address
         if host == "::" and not socket.has_dualstack_ipv6():
             host = "0.0.0.0"  # on this host, IPv6 is switched off
         self.address_family = socket.AF_INET6 if ":" in host else socket.AF_INET
@@ -2623,7 +2670,7 @@ class Server(ThreadingHTTPServer):
         self.refused: deque[Any] = deque(maxlen=64)  # closed when they drop out
         self.looked = 0.0
         self.threads = ThreadPoolExecutor(10000, "connection")
-        super().__init__((host, settings["server.port"]), Handler)
+        super().__init__((host, config.server.port), Handler)
 
     def server_bind(self) -> None:
         # Each connection inherits this option. HTTPServer's own method would look up a host name.
@@ -2636,7 +2683,7 @@ class Server(ThreadingHTTPServer):
         """Handle a connection in a thread, unless its client or all together have too many."""
         address = str(ip_of(client_address[0]))
         client = counted_as(address)
-        total = settings["server.max_connections"]
+        total = config.server.max_connections
         may_hold_all = ip_of(address).is_loopback or is_trusted(address)
         has_share = may_hold_all or list(self.open.values()).count(client) < max(1, total // 2)
         if has_share and (len(self.open) < total or self.make_room()):
@@ -2647,7 +2694,7 @@ class Server(ThreadingHTTPServer):
         metrics.add("api_connections_refused_total")
         refusal = Problem(503, "Too many connections; try again later").answer(NOTHING_DONE)
         with suppress(OSError):
-            if not settings["tls"]:  # which would need a handshake first
+            if not config.tls:  # which would need a handshake first
                 request.send(head_of(refusal, close=True) + refusal.body, socket.MSG_DONTWAIT)
             request.shutdown(socket.SHUT_WR)
         self.refused.append(request)  # closing it now could discard the answer
@@ -2700,7 +2747,7 @@ class Handler(BaseRequestHandler):
         self.enter("opens", REQUEST_SECONDS)
         handlers.add(self)
         with suppress(OSError):  # the client has left, or fails the TLS handshake
-            tls = settings["tls"]
+            tls = config.tls
             if tls and self.request.recv(1, socket.MSG_PEEK) == b"\x16":  # a handshake begins so
                 secured = tls.wrap_socket(self.request, True, do_handshake_on_connect=False)
                 self.connection = secured
@@ -2757,7 +2804,7 @@ class Handler(BaseRequestHandler):
         self.closes = "close" in options or not (modern or "keep-alive" in options)
         self.client, self.limited = client_of(self.headers, self.peer)
         self.exposed = False  # in the clear from another host, though there is TLS
-        if settings["tls"] and self.connection is self.request:
+        if config.tls and self.connection is self.request:
             own = self.peer == str(ip_of(self.connection.getsockname()[0]))  # this host
             self.exposed = not (own or ip_of(self.peer).is_loopback or is_trusted(self.peer))
 
@@ -2776,110 +2823,227 @@ class Handler(BaseRequestHandler):
         self.connection.sendall(head_of(answer, self.closes) + body)
 
 
-# Settings: a table of them, and two levels of YAML
+# Configuration
+#
+# To add a setting, declare it in its section below, and describe it in lxc_autoscale_api.yaml.
 
-ABSOLUTE_PATH = words("/.*", 4096, "an absolute path")
-API_KEY = words(f"(?!{SAMPLE_KEY}$)[!-~]{{16,}}", MAX_HEAD, "your own, of 16 characters or more")
-NETWORK = words("(?!dhcp).*", 100, "an address or network", format="ip")
-CONTAINER_ID = whole(100, 999999)
-SECONDS = whole(1, 86400)
-# The default of each setting, and its schema; if the default is a list, that of each item.
-SETTINGS: dict[str, tuple[Any, Schema]] = {
-    "server.host": ("0.0.0.0", words("(?!dhcp)[^/]*", 100, "an IP address", format="ip")),
-    "server.port": (5000, whole(1, 65535)),
-    "server.tls_certificate": ("", ABSOLUTE_PATH),
-    "server.tls_key": ("", ABSOLUTE_PATH),
-    "server.trusted_proxies": (["127.0.0.1", "::1"], NETWORK),
-    "server.max_connections": (256, whole(1, 10000)),
-    "authentication.enabled": (True, FLAG),
-    "authentication.api_key": ("", API_KEY),
-    "authentication.api_keys": ([], API_KEY),
-    "authentication.read_only_keys": ([], API_KEY),
-    "authentication.metrics": ("open", one_of("open", "key")),
-    "rate_limiting.enabled": (True, FLAG),
-    "rate_limiting.max_requests_per_minute": (120, whole(1, 100000)),
-    "rate_limiting.time_window_seconds": (60, SECONDS),
-    "logging.log_level": ("INFO", one_of("DEBUG", "INFO", "WARNING", "ERROR", "CRITICAL")),
-    "logging.log_file": ("/var/log/autoscaleapi.log", ABSOLUTE_PATH),
-    "logging.access_log": ("/var/log/autoscaleapi_access.log", ABSOLUTE_PATH),
-    "logging.error_log": ("/var/log/autoscaleapi_error.log", ABSOLUTE_PATH),
-    "containers.protected": ([], CONTAINER_ID),
-    "containers.allowed": ([], CONTAINER_ID),
-    "containers.max_cores": (128, PARAMETERS["cores"]),
-    "containers.max_memory_mb": (1048576, PARAMETERS["memory"]),
-    "proxmox.pve_dir": ("/etc/pve", ABSOLUTE_PATH),
-    "proxmox.cgroup_dir": ("/sys/fs/cgroup", ABSOLUTE_PATH),
-    "proxmox.cluster": ("auto", one_of("auto", "off")),
-    "proxmox.max_commands": (0, whole(0, 1000)),
-    "proxmox.read_timeout_seconds": (15, SECONDS),
-    "proxmox.change_timeout_seconds": (60, SECONDS),
-    "proxmox.long_change_timeout_seconds": (3600, SECONDS),
+
+def setting(default: T, rule: Rule) -> T:
+    """Declare a setting. If its default is a tuple, it is a list, and the rule is for each item."""
+    return field(default=default, metadata={"rule": rule})
+
+
+PATH = string("/.*", 4096, "an absolute path")
+API_KEY = string(
+    f"(?!{SAMPLE_KEY}$)[!-~]{{16,}}",
+    MAX_HEAD,
+    "a key of your own: at least 16 ASCII characters, no spaces (openssl rand -hex 32)",
+)
+NETWORK = ip_string("(?!dhcp).*", 100, "an IP address or network")
+CONTAINER_ID = integer(MIN_ID, MAX_ID)
+SECONDS = integer(1, 86400)
+
+
+@dataclass(frozen=True)
+class ServerConfig:
+    host: str = setting("0.0.0.0", ip_string("(?!dhcp)[^/]*", 100, "an IP address"))
+    port: int = setting(5000, integer(1, 65535))
+    tls_certificate: str = setting("", PATH)
+    tls_key: str = setting("", PATH)
+    trusted_proxies: tuple[str, ...] = setting(("127.0.0.1", "::1"), NETWORK)
+    max_connections: int = setting(256, integer(1, 10000))
+
+    @cached_property
+    def proxy_networks(self) -> list[ipaddress.IPv4Network | ipaddress.IPv6Network]:
+        return [ipaddress.ip_network(proxy, strict=False) for proxy in self.trusted_proxies]
+
+    @property
+    def address(self) -> str:
+        """The host in its canonical form, such as `::` for `0::0`."""
+        return str(ipaddress.ip_address(self.host))
+
+
+@dataclass(frozen=True)
+class AuthenticationConfig:
+    enabled: bool = setting(True, BOOLEAN)
+    api_key: str = setting("", API_KEY)
+    api_keys: tuple[str, ...] = setting((), API_KEY)
+    read_only_keys: tuple[str, ...] = setting((), API_KEY)
+    metrics: str = setting("open", one_of("open", "key"))
+
+    @cached_property
+    def write_keys(self) -> list[str]:
+        return [key for key in (self.api_key, *self.api_keys) if key]
+
+    @cached_property
+    def all_keys(self) -> list[str]:
+        return list(dict.fromkeys([*self.write_keys, *self.read_only_keys]))
+
+
+@dataclass(frozen=True)
+class RateLimitingConfig:
+    enabled: bool = setting(True, BOOLEAN)
+    max_requests_per_minute: int = setting(120, integer(1, 100000))
+    time_window_seconds: int = setting(60, SECONDS)
+
+
+@dataclass(frozen=True)
+class LoggingConfig:
+    log_level: str = setting("INFO", one_of("DEBUG", "INFO", "WARNING", "ERROR", "CRITICAL"))
+    log_file: str = setting("/var/log/autoscaleapi.log", PATH)
+    access_log: str = setting("/var/log/autoscaleapi_access.log", PATH)
+    error_log: str = setting("/var/log/autoscaleapi_error.log", PATH)
+
+
+@dataclass(frozen=True)
+class ContainersConfig:
+    protected: tuple[int, ...] = setting((), CONTAINER_ID)
+    allowed: tuple[int, ...] = setting((), CONTAINER_ID)
+    max_cores: int = setting(128, PARAMETERS["cores"])
+    max_memory_mb: int = setting(1048576, PARAMETERS["memory"])
+
+
+@dataclass(frozen=True)
+class ProxmoxConfig:
+    pve_dir: str = setting("/etc/pve", PATH)
+    cgroup_dir: str = setting("/sys/fs/cgroup", PATH)
+    cluster: str = setting("auto", one_of("auto", "off"))
+    max_commands: int = setting(0, integer(0, 1000))
+    read_timeout_seconds: int = setting(15, SECONDS)
+    change_timeout_seconds: int = setting(60, SECONDS)
+    long_change_timeout_seconds: int = setting(3600, SECONDS)
+
+
+@dataclass(frozen=True)
+class Config:
+    """The whole configuration. It never changes: a reload replaces it."""
+
+    server: ServerConfig = ServerConfig()
+    authentication: AuthenticationConfig = AuthenticationConfig()
+    rate_limiting: RateLimitingConfig = RateLimitingConfig()
+    logging: LoggingConfig = LoggingConfig()
+    containers: ContainersConfig = ContainersConfig()
+    proxmox: ProxmoxConfig = ProxmoxConfig()
+    # Only the dataclasses above are sections of the file.
+    tls: ssl.SSLContext | None = None
+
+
+config = Config()
+SECTIONS: dict[str, Any] = {
+    section.name: section.default for section in fields(Config) if is_dataclass(section.default)
 }
-Given = dict[str, tuple[int, Any]]  # {"server": (line, None), "server.port": (line, "5000")}
-Faults = dict[int, str]  # the first fault of each line
 
 
-def read_settings(path: str) -> Row:
-    """Read and check a settings file; the Problem has a line for each fault."""
+class ConfigError(Exception):
+    """The configuration is invalid. The message has one line for each error."""
+
+
+def read_config(path: str) -> Config:
+    """Read and check a configuration file."""
     try:
         with open(path, "rb") as file:
             raw = file.read()
         service = "/run/credentials/lxc_autoscale_api.service"  # LoadCredential=api_key:…
-        folder = os.environ.get("CREDENTIALS_DIRECTORY", service)
-        credential = (read_text(f"{folder}/api_key") or "").strip()
+        directory = os.environ.get("CREDENTIALS_DIRECTORY", service)
+        credential = (read_text(f"{directory}/api_key") or "").strip()
     except OSError as error:
-        raise Problem(500, f"{path}: cannot be read: {error.strerror}") from None
-    # Windows saves UTF-16, and marks it. A comment may be in any encoding.
+        raise ConfigError(f"{error.filename or path}: cannot be read: {error.strerror}") from None
+    # Windows saves UTF-16 with a byte order mark. A comment may be in any encoding.
     wide = raw.startswith((b"\xff\xfe", b"\xfe\xff"))
     text = raw.decode("utf-16", "replace") if wide else raw.decode("utf-8-sig", "surrogateescape")
-    given, faults = load_yaml(text)
-    checked = check_settings(given, faults, credential)
-    if faults:
-        lines = (f"{path}:{line}: {fault}" for line, fault in sorted(faults.items()))
-        raise Problem(500, "\n".join(lines))
-    return checked
-
-
-def check_settings(given: Given, faults: Faults, credential: str) -> Row:
-    """Return all settings, the given ones in the right type; add what is wrong to `faults`."""
-
-    def wrong(name: str, problem: object) -> None:
-        line, _ = given.get(name) or given.get(name.partition(".")[0]) or (1, None)
-        faults.setdefault(line, f"{name} {problem}")
-
-    names = ("authentication.api_key", "authentication.api_keys")
-    if not any(given[name][1] for name in names if name in given):
-        given[names[0]] = given.get("authentication", (1, None))[0], credential
-    new = {name: default for name, (default, _) in SETTINGS.items()}
-    for name, (_, value) in given.items():
-        if name in SETTINGS and value not in (None, ""):
-            default, schema = SETTINGS[name]
-            many = isinstance(value, list)
-            items = [convert(item, schema) for item in (value if many else [value])]
-            if None in items or many != isinstance(default, list):
-                each = "a list, each " * isinstance(default, list)
-                wrong(name, f"must be {each}{schema['description']}")
-            else:
-                new[name] = items if many else items[0]
-        elif not any(f"{known}.".startswith(f"{name}.") for known in SETTINGS):
-            wrong(name, "is unknown; the sample has all settings")
-
-    new["server.host"] = str(ipaddress.ip_address(new["server.host"]))
-    proxies = new["server.trusted_proxies"]
-    new["server.trusted_proxies"] = [ipaddress.ip_network(proxy, False) for proxy in proxies]
-    own = dict.fromkeys([new["authentication.api_key"], *new["authentication.api_keys"]], False)
-    own.pop("", None)
-    readers = dict.fromkeys(new["authentication.read_only_keys"], True)
-    new["keys"] = own | readers  # {key: whether it may only read}
-    if new["authentication.enabled"] and not own:
-        wrong("authentication.api_key", "is missing; make one with: openssl rand -hex 32")
-    if own.keys() & readers.keys():
-        wrong("authentication.read_only_keys", "has a key that may also change containers")
-    try:
-        new["tls"] = load_tls(new["server.tls_certificate"], new["server.tls_key"])
-    except ValueError as error:
-        wrong("server.tls_certificate", f"and server.tls_key {error}")
+    document = load_yaml(text)
+    new = build_config(document, credential)
+    if document.errors:
+        lines = (f"{path}:{line}: {error}" for line, error in sorted(document.errors.items()))
+        raise ConfigError("\n".join(lines))
     return new
+
+
+def build_config(document: Document, credential: str) -> Config:
+    """Return the configuration that a document describes, and add what is wrong to its errors."""
+    values = document.values
+    if not values.get("authentication.api_key") and not values.get("authentication.api_keys"):
+        values["authentication.api_key"] = credential
+    known = set(SECTIONS)
+    sections = {}
+    for name, defaults in SECTIONS.items():
+        sections[name] = build_section(document, name, defaults)
+        known |= {f"{name}.{declared.name}" for declared in fields(defaults)}
+    for name in document.lines.keys() - known:
+        document.reject(name, "is unknown; the sample lxc_autoscale_api.yaml lists all settings")
+
+    new = Config(**sections)
+    keys = new.authentication
+    if keys.enabled and not keys.write_keys:
+        document.reject("authentication.api_key", "is missing; create one: openssl rand -hex 32")
+    if set(keys.write_keys) & set(keys.read_only_keys):
+        document.reject("authentication.read_only_keys", "lists a key that also has write access")
+    try:
+        return replace(new, tls=load_tls(new.server))
+    except ValueError as error:
+        document.reject("server.tls_certificate", f"and server.tls_key {error}")
+        return new
+
+
+def build_section(document: Document, section: str, defaults: Any) -> Any:
+    given: dict[str, Any] = {}
+    for declared in fields(defaults):
+        name = f"{section}.{declared.name}"
+        rule: Rule = declared.metadata["rule"]
+        value = document.values.get(name)
+        if value in (None, ""):
+            continue  # an empty value means the default
+        if not isinstance(declared.default, tuple):
+            if (parsed := rule.parse(value)) is None:
+                document.reject(name, f"must be {rule.description}")
+            else:
+                given[declared.name] = parsed
+        elif isinstance(value, list) and None not in (items := tuple(map(rule.parse, value))):
+            given[declared.name] = items
+        else:
+            document.reject(name, f"must be a list, each item {rule.description}")
+    return replace(defaults, **given)
+
+
+def load_tls(server: ServerConfig) -> ssl.SSLContext | None:
+    """Return the TLS context, or None without a certificate. ValueError says what is wrong."""
+    certificate, key = server.tls_certificate, server.tls_key
+    if not certificate and not key:
+        return None
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    context.minimum_version = ssl.TLSVersion.TLSv1_2
+    context.options |= ssl.OP_NO_RENEGOTIATION  # it costs the server more than the client
+    if None in read_texts([certificate, key]):  # with a timeout: they may be in /etc/pve
+        raise ValueError("must both be set, and name existing files")
+    try:
+        context.load_cert_chain(certificate, key, "")  # a key with a passphrase is an error
+    except OSError as error:
+        raise ValueError(f"are not a certificate and its key in PEM format: {error}") from None
+    return context
+
+
+def apply_config(new: Config) -> None:
+    global config
+    config = new
+    main_log.setLevel(new.logging.log_level)
+    log.setLevel(min(main_log.level, logging.WARNING))
+
+
+# The YAML subset: sections of `key: value`. What it accepts means the same in PyYAML.
+
+
+@dataclass
+class Document:
+    """The contents of a configuration file, by names such as `server` and `server.port`."""
+
+    values: dict[str, Any] = field(default_factory=dict)  # a string, None, or a list of those
+    lines: dict[str, int] = field(default_factory=dict)
+    errors: dict[int, str] = field(default_factory=dict)  # the first error of each line
+
+    def reject(self, name: str, error: str) -> None:
+        """Record an error at the line of a setting, or of its section if the file lacks it."""
+        line = self.lines.get(name) or self.lines.get(name.partition(".")[0], 1)
+        self.errors.setdefault(line, f"{name} {error}")
 
 
 def yaml_text(first: str, end: str) -> str:
@@ -2933,69 +3097,46 @@ def yaml_value(text: str) -> list[str | None] | str | None:
     return yaml_scalar(found)
 
 
-def load_yaml(text: str) -> tuple[Given, Faults]:
-    """Read sections of `key: value`. What is accepted means the same in PyYAML."""
-    given: Given = {}
-    faults: Faults = {}
-    section, name = "", ""  # to which the next lines may belong
-    outer = inner = items = None  # how far these are indented
+def load_yaml(text: str) -> Document:
+    document = Document()
+    section = ""
+    open_list = ""  # the setting without a value to which `- item` lines may follow
+    section_indent = key_indent = item_indent = None
     for at, line in enumerate(re.split("\r\n?|\n", text), 1):
-        content = line.strip(" ")
-        if re.fullmatch(r"\s*(#.*)?", line) or (not given and re.fullmatch("---( +#.*)? *", line)):
+        starts_document = not document.lines and re.fullmatch("---( +#.*)? *", line)
+        if starts_document or re.fullmatch(r"\s*(#.*)?", line):
             continue
+        content = line.strip(" ")
         indent = len(line) - len(line.lstrip(" "))
         try:
             if content == "-" or content.startswith("- "):
-                if not name or indent < (inner or 0) or items not in (None, indent):
-                    raise ValueError("a list item that belongs to no setting")
-                items = indent
-                first, values = given[name]
-                given[name] = first, [*(values or []), yaml_value(content[1:])]
+                if not open_list or indent < (key_indent or 0) or item_indent not in (None, indent):
+                    raise ValueError("this list item belongs to no setting; check its indentation")
+                item_indent = indent
+                document.values[open_list] = document.values[open_list] or []
+                document.values[open_list].append(yaml_value(content[1:]))
                 continue
             found = YAML_KEY.match(content)
             if not found:
-                raise ValueError("expected 'key: value', without tabs")
+                raise ValueError("expected 'key: value', indented with spaces and not tabs")
             key, value = found[1].strip("\"'"), yaml_value(content[found.end() :])
-            outer = indent if outer is None else outer
-            if indent == outer:
-                section, name, inner = key, "", None
-                if key in given or value is not None:
-                    given.setdefault(key, (at, None))
-                    raise ValueError(f"{key} must be a section, once, with its settings below")
-                given[key] = at, None
-            elif indent < outer or inner not in (None, indent):
+            name = f"{section}.{key}"
+            section_indent = indent if section_indent is None else section_indent
+            if indent == section_indent:
+                section, open_list, key_indent = key, "", None
+                if document.lines.setdefault(key, at) != at or value is not None:
+                    raise ValueError(f"{key} must be a section: once, with its settings below it")
+            elif indent < section_indent or key_indent not in (None, indent):
                 raise ValueError("the indentation matches no line above")
-            elif f"{section}.{key}" in given:
+            elif name in document.lines:
                 raise ValueError(f"the key '{key}' appears twice")
             else:
-                given[f"{section}.{key}"] = at, value
-                # Items may follow if there is no value yet.
-                name, inner, items = f"{section}.{key}" if value is None else "", indent, None
+                document.lines[name], document.values[name] = at, value
+                open_list = name if value is None else ""
+                key_indent, item_indent = indent, None
         except ValueError as error:
-            faults[at] = str(error)
-    return given, faults
-
-
-def load_tls(certificate: str, key: str) -> ssl.SSLContext | None:
-    """Return what TLS needs, None without a certificate; ValueError says what is wrong."""
-    if not certificate and not key:
-        return None
-    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-    context.minimum_version = ssl.TLSVersion.TLSv1_2
-    context.options |= ssl.OP_NO_RENEGOTIATION  # cheap for clients only
-    if None in read_texts([certificate, key]):  # which may hang in /etc/pve
-        raise ValueError("go together, and name files that are there")
-    try:
-        context.load_cert_chain(certificate, key, "")  # a key with a passphrase is an error
-    except OSError as error:
-        raise ValueError(f"are not a certificate and its key, in PEM: {error}") from None
-    return context
-
-
-def apply_settings(new: Row) -> None:
-    settings.update(new)
-    main_log.setLevel(new["logging.log_level"])
-    log.setLevel(min(main_log.level, logging.WARNING))
+            document.errors[at] = str(error)
+    return document
 
 
 # Logs
@@ -3004,7 +3145,7 @@ UNSAFE = re.compile("[\x00-\x1f\x7f-\x9f\u2028-\u202e\u2066-\u2069\ud800-\udfff]
 
 
 def redact(text: str) -> str:
-    for key in settings["keys"]:
+    for key in config.authentication.all_keys:
         text = text.replace(key, "[API key]")
     return text
 
@@ -3012,9 +3153,9 @@ def redact(text: str) -> str:
 class LogFile(logging.Handler):
     """A log with its own writer thread, so a disk that is full or hangs delays nobody."""
 
-    def __init__(self, setting: str, level: int = 0) -> None:
+    def __init__(self, path: Callable[[], str], level: int = 0) -> None:
         super().__init__(level)
-        self.setting = setting
+        self.path = path  # a function, because a reload may change it
         self.works = True
         self.lines: Queue[str] = Queue(MAX_LOG_LINES)
         self.setFormatter(logging.Formatter("%(levelname)s %(message)s"))
@@ -3031,7 +3172,7 @@ class LogFile(logging.Handler):
         while True:  # the first round only checks that the file can be opened
             escaped = (UNSAFE.sub(lambda bad: ascii(bad[0])[1:-1], line) for line in batch)
             text = "".join(f"{line}\n" for line in escaped)
-            path: str = settings.get(self.setting, "/dev/stderr")
+            path = self.path()
             # Under systemd, these are sockets, which cannot be opened.
             place = {"/dev/stderr": 2, "/dev/stdout": 1}.get(path, path)
             try:
@@ -3049,10 +3190,10 @@ class LogFile(logging.Handler):
             batch += [self.lines.get() for _ in range(self.lines.qsize())]
 
 
-main_log = LogFile("logging.log_file")
-access_log = LogFile("logging.access_log")
-error_log = LogFile("logging.error_log", logging.WARNING)
-journal = LogFile("", logging.ERROR)
+main_log = LogFile(lambda: config.logging.log_file)
+access_log = LogFile(lambda: config.logging.access_log)
+error_log = LogFile(lambda: config.logging.error_log, logging.WARNING)
+journal = LogFile(lambda: "/dev/stderr", logging.ERROR)
 log.handlers = [main_log, error_log, journal]
 log.propagate = False
 
@@ -3081,22 +3222,25 @@ def reload(path: str) -> None:
     """Apply the settings again; a bad file changes nothing."""
     notify(f"RELOADING=1\nMONOTONIC_USEC={time.monotonic_ns() // 1000}")
     try:
-        apply_settings(read_settings(path))
+        apply_config(read_config(path))
         log.info("reloaded %s; server.host and server.port need a restart", path)
     except Exception as error:
-        log.error("not reloaded: %s", error, exc_info=not isinstance(error, Problem))
+        log.error("not reloaded: %s", error, exc_info=not isinstance(error, (ConfigError, Problem)))
     notify("READY=1")
 
 
 def renew_certificate() -> None:
-    """Read the certificate again: Proxmox renews it two weeks before its end."""
+    """Read the certificate again each day: Proxmox renews it two weeks before it expires."""
     while True:
         time.sleep(CERTIFICATE_SECONDS)
+        old = config
         try:
-            names = ("server.tls_certificate", "server.tls_key")
-            settings["tls"] = load_tls(*(settings[name] for name in names))
+            tls = load_tls(old.server)
         except (ValueError, Problem) as error:
-            log.error("the old certificate stays; the new one and its key %s", error)
+            log.error("the old certificate stays in use: the new one and its key %s", error)
+            continue
+        if config is old:  # otherwise a reload has just read it
+            apply_config(replace(old, tls=tls))
 
 
 def serve(path: str) -> int:
@@ -3104,7 +3248,7 @@ def serve(path: str) -> int:
     signals: SimpleQueue[int] = SimpleQueue()
     for wanted in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
         signal.signal(wanted, lambda number, frame: signals.put(number))
-    address = settings["server.host"], settings["server.port"]
+    address = config.server.address, config.server.port
     try:
         server = Server()
     except OSError as error:
@@ -3114,7 +3258,7 @@ def serve(path: str) -> int:
     for task in (server.serve_forever, renew_certificate, *(file.write_forever for file in logs)):
         in_background(task)
     log.info("lxc_autoscale_api %s listens on %s, port %d", VERSION, *address)
-    if not settings["authentication.enabled"]:
+    if not config.authentication.enabled:
         log.warning("whoever reaches this port can destroy containers: authentication is off")
     notify("READY=1")
     number: int = signal.SIGHUP
@@ -3145,10 +3289,10 @@ def serve(path: str) -> int:
 
 def ask_health() -> int:
     """Print the running daemon's address; return 0 if it is healthy."""
-    host = settings["server.host"]
-    port = settings["server.port"]
+    host = config.server.address
+    port = config.server.port
     host = "127.0.0.1" if host in ("0.0.0.0", "::") else host
-    kind = "https" if settings["tls"] else "http"
+    kind = "https" if config.tls else "http"
     print(f"{kind}://{f'[{host}]' if ':' in host else host}:{port}")
     connection = http.client.HTTPConnection(host, port, timeout=20)
     try:
@@ -3174,16 +3318,17 @@ def main() -> int:
     add("--version", action="version", version=f"lxc_autoscale_api {VERSION}")
     arguments = parser.parse_args()
     try:
-        apply_settings(read_settings(arguments.config))
-    except Problem as error:
+        apply_config(read_config(arguments.config))
+    except (ConfigError, Problem) as error:
         print(error, file=sys.stderr, flush=True)
         # Before /etc/pve is mounted, a certificate there is missing; then systemd tries again.
-        early = error.status == 503 or (glob("/etc/pve") and not glob("/etc/pve/*"))
+        early = isinstance(error, Problem) or (glob("/etc/pve") and not glob("/etc/pve/*"))
         os._exit(1 if early else os.EX_CONFIG)  # 78: systemd does not try again
     if arguments.check_config:
         print(f"{arguments.config}: ok")
-        for key, reads in settings["keys"].items():
-            print(f"key {fingerprint(key)}{', may only read' * reads}")
+        for key in config.authentication.all_keys:
+            is_read_only = key in config.authentication.read_only_keys
+            print(f"key {fingerprint(key)}" + (", may only read" if is_read_only else ""))
         return 0
     return ask_health() if arguments.health else serve(arguments.config)
 
