@@ -19,7 +19,7 @@ Below are the other endpoints, HTTP, settings and logs. What leads back up: `ans
 a request's key, and `dispatch` calls its endpoint, or makes an Operation of a POST or DELETE.
 `check_allowed` says which containers the settings protect.
 
-Errors are raised as Problem. Facts about Proxmox VE come from its sources (PVE::API2::LXC and so
+Errors are raised as ApiError. Facts about Proxmox VE come from its sources (PVE::API2::LXC and so
 on are modules there), and from runs of the real pct.
 """
 
@@ -55,12 +55,13 @@ from concurrent.futures import ThreadPoolExecutor
 from concurrent.futures import TimeoutError as FutureTimeout
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field, fields, is_dataclass, replace
-from functools import cached_property, lru_cache, wraps
+from enum import Enum, auto
+from functools import cached_property, lru_cache, partial, wraps
 from glob import glob
 from http.server import ThreadingHTTPServer
 from queue import Empty, Full, Queue, SimpleQueue
 from socketserver import BaseRequestHandler, TCPServer
-from typing import Any, BinaryIO, NamedTuple, TypeVar
+from typing import Any, BinaryIO, NamedTuple, TypeVar, Union
 from urllib.parse import parse_qsl, unquote
 
 VERSION = "1.3.0"
@@ -99,7 +100,9 @@ GIB = 1 << 30
 T = TypeVar("T")
 JSON = dict[str, Any]  # a JSON object
 Row = JSON
-Texts = dict[str, str]  # such as headers, by their names in small letters
+IPAddress = Union[ipaddress.IPv4Address, ipaddress.IPv6Address]
+Headers = dict[str, str]  # those of a request have lowercase names
+Texts = dict[str, str]
 Containers = dict[int, "Container"]  # by id
 
 # What the daemon knows while it runs
@@ -110,7 +113,7 @@ turns = threading.Condition()  # guards them; notified when one may have got its
 stopping = threading.Event()  # the daemon stops: nothing more begins
 STARTED = time.time()
 
-# Answers
+# Responses
 
 
 @lru_cache(maxsize=64)
@@ -118,23 +121,23 @@ def utc(second: float | None, form: str = "%Y-%m-%dT%H:%M:%SZ") -> str | None:
     return time.strftime(form, time.gmtime(second)) if second else None
 
 
-class Answer(NamedTuple):
+class Response(NamedTuple):
     status: int
     body: bytes
-    headers: Texts
+    headers: Headers
     content_type: str = "application/json"
 
 
-def json_answer(status: int, value: Any, headers: Texts | None = None) -> Answer:
-    return Answer(status, json.dumps(value).encode() + b"\n", headers or {})
+def json_response(status: int, value: Any, headers: Headers | None = None) -> Response:
+    return Response(status, json.dumps(value).encode() + b"\n", headers or {})
 
 
-def success(message: str, data: Any = None) -> Answer:
+def success(message: str, data: Any = None) -> Response:
     body = {"status": "success", "message": message}
-    return json_answer(200, body if data is None else {**body, "data": data})
+    return json_response(200, body if data is None else {**body, "data": data})
 
 
-class Problem(Exception):
+class ApiError(Exception):
     """Why a request fails. `fields` are added to the JSON object that the client gets."""
 
     def __init__(self, status: int, error: str, headers: Any = None, **fields: Any) -> None:
@@ -144,12 +147,12 @@ class Problem(Exception):
         self.headers = headers
         self.fields = fields
 
-    def answer(self, outcome: str | None = None) -> Answer:
+    def response(self, outcome: str | None = None) -> Response:
         body = {"status": "error", "error": self.error, **self.fields}
         if outcome:
             body["outcome"] = outcome
         later = {"Retry-After": "30"} if self.status == 503 else {}
-        return json_answer(self.status, body, self.headers or later)
+        return json_response(self.status, body, self.headers or later)
 
 
 # What became of an operation that failed. Programs decide by it what to do.
@@ -230,7 +233,7 @@ def refuse_to_kill(ct: Container, memory: int, swap: int) -> None:
     files = [f"{cgroup(ct.vm_id)}/memory.{name}" for name in ("current", "stat", "swap.current")]
     current, stat, swapped, host = fetch_files(ct.node, [*files, MEMINFO])
     if not current or not stat:
-        raise Problem(409, f"The memory that VM {ct.vm_id} uses cannot be read")
+        raise ApiError(409, f"The memory that VM {ct.vm_id} uses cannot be read")
     sizes = figures(stat)
     # The kernel first gives back its cache of files (which a tmpfs is not) and of their names.
     used = int(current) - sizes["file"] + sizes["shmem"] - sizes["slab_reclaimable"]
@@ -240,7 +243,7 @@ def refuse_to_kill(ct: Container, memory: int, swap: int) -> None:
     if used + swapped_out > memory + usable:
         uses = f"VM {ct.vm_id} uses {used // MIB} MB, and {swapped_out // MIB} MB are swapped out"
         limits = f"{memory // MIB} MB of memory and {usable // MIB} MB of swap"
-        raise Problem(409, f"{uses}: with {limits} its processes would be killed")
+        raise ApiError(409, f"{uses}: with {limits} its processes would be killed")
 
 
 @endpoint(
@@ -255,10 +258,10 @@ def grow_disk(
     """Grow a container's disk by so many GB."""
     before = change.ct.size(disk)
     if not before:
-        raise Problem(409, f"VM {vm_id} has no {disk} with a size of its own")
+        raise ApiError(409, f"VM {vm_id} has no {disk} with a size of its own")
     now = in_unit(before, GIB)
     if current_size not in (0, now):
-        raise Problem(409, f"The {disk} of VM {vm_id} has {now} GB now, and not {current_size}")
+        raise ApiError(409, f"The {disk} of VM {vm_id} has {now} GB now, and not {current_size}")
     wanted = before + disk_size * GIB
     new_size = f"+{disk_size}G"
     if current_size:  # an absolute size: a repeated request cannot grow it twice
@@ -267,7 +270,7 @@ def grow_disk(
     # pct resize may end with 0 although it failed.
     if any(map(NOT_GROWN.search, step.lines)):
         error = f"The file system on {disk} of VM {vm_id} did not follow its volume"
-        raise Problem(500, error, details=step.printed)
+        raise ApiError(500, error, details=step.printed)
     if (change.fetch_now()[vm_id].size(disk) or 0) < wanted:
         raise explain(step, f"The {disk} of VM {vm_id} has not grown")
 
@@ -292,7 +295,7 @@ def create_snapshot(change: Change, vm_id: int, snapshot_name: str, description:
 def roll_back(change: Change, vm_id: int, snapshot_name: str) -> None:
     """Roll a container back to a snapshot; if it was running, it is started again."""
     if snapshot_name not in change.ct.snapshots():
-        raise Problem(404, f"VM {vm_id} has no snapshot '{snapshot_name}'")
+        raise ApiError(404, f"VM {vm_id} has no snapshot '{snapshot_name}'")
     with stopped_by_ha(change):
         step = change.pct("rollback", snapshot_name, start=change.ct.runs or None)
         if change.ct.runs:  # pct may end with 0 although the start failed
@@ -331,12 +334,12 @@ def clone(
     """Clone a container, running or not, and start the clone."""
     source = change.ct
     if ip and "net0" not in source.values:
-        raise Problem(409, f"VM {vm_id} has no net0 that could get an address")
+        raise ApiError(409, f"VM {vm_id} has no net0 that could get an address")
     if source.runs and full is False:
-        raise Problem(409, f"VM {vm_id} runs, so only a full clone is possible")
+        raise ApiError(409, f"VM {vm_id} runs, so only a full clone is possible")
     needs = space_for(source, storage) if full or not source.is_set("template") else {}
     if too_small := fetch_full_pools(source.node, needs):
-        raise Problem(409, f"VM {vm_id} does not fit on storage '{too_small[0]}'")
+        raise ApiError(409, f"VM {vm_id} does not fit on storage '{too_small[0]}'")
     with snapshot_if_running(change) as snapshot:
         step = change.pct(
             "clone",
@@ -350,7 +353,7 @@ def clone(
     is_full = fetch_full_pools(source.node, dict.fromkeys(needs, 0))
     if is_full or "/etc not present in CT" in step.printed:
         error = f"The clone {new_vm_id} is broken: its storage has filled up"
-        raise Problem(500, error, details=step.printed)
+        raise ApiError(500, error, details=step.printed)
     if source.is_set("protection"):
         change.warn(f"VM {new_vm_id} is protected like its source: it cannot be deleted")
     if ip:
@@ -391,7 +394,7 @@ def snapshot_if_running(change: Change) -> Iterator[str | None]:
             change.pct("delsnapshot", change.temporary_snapshot)
             change.steps = change.steps[1:-1]  # nothing remains of the first and the last one
             change.temporary_snapshot = ""
-        except Problem as problem:
+        except ApiError as problem:
             change.warnings += [problem.error, *change.advice(change.fetch_now())]
 
 
@@ -418,7 +421,7 @@ def address_in_use(change: Change, vm_id: int) -> bool:
         shared = addresses & other.static_addresses()
         if not shared or other.vm_id == vm_id:
             continue
-        with suppress(Problem):  # if its node does not answer, it may run
+        with suppress(ApiError):  # if its node does not answer, it may run
             if not fetch_containers(other.node, [other.vm_id])[other.vm_id].runs:
                 continue
         same = f"VM {other.vm_id} has the same address {min(shared)}"
@@ -490,11 +493,11 @@ class Change:
         """Return its containers as they are now, and follow them to another node."""
         latest = time.monotonic() + FILE_SECONDS
         while True:
-            with suppress(Problem):
+            with suppress(ApiError):
                 self.node = find(self.vm_id).node
             try:
                 return fetch_containers(self.node, self.vm_ids)
-            except Problem:
+            except ApiError:
                 if not self.steps or time.monotonic() > latest:
                     raise
             time.sleep(1)  # one failed look does not end what has begun
@@ -508,12 +511,12 @@ class Change:
         return self.run([str(word) for word in words])
 
     def run(self, argv: list[str]) -> Step:
-        """Run a command on the container's node, however long it takes; Problem if it fails."""
+        """Run a command on the container's node, however long it takes; ApiError if it fails."""
         self.steps.append(Step(argv))  # this remains if the result is unknown
         self.operation.busy_since = time.monotonic()
         try:
             step = self.steps[-1] = run_on(self.node, argv)
-        except Problem as problem:
+        except ApiError as problem:
             if problem.status == 503:  # it was not started
                 self.steps.pop()
             raise
@@ -534,7 +537,7 @@ class Change:
         try:
             step = self.pct(command, vm_id=vm_id, **options)
             self.wait_until(vm_id, runs, step)
-        except Problem as problem:
+        except ApiError as problem:
             if self.fetch_now()[vm_id].runs == runs:
                 return self.warn(problem.error)
             if HAS_RUN.search(problem.error):  # an image that runs a job
@@ -550,7 +553,7 @@ class Change:
             if time.monotonic() > latest:
                 state = "does not run" if runs else "still runs"
                 error = f"pct ended with 0, and after {seconds} s VM {vm_id} {state}"
-                raise Problem(500, error, details=step.printed)
+                raise ApiError(500, error, details=step.printed)
             time.sleep(1)
 
     def ask_ha_and_wait(self, vm_id: int, runs: bool, timeout: int = 0) -> None:
@@ -569,9 +572,9 @@ class Change:
                 ct.refuse_if_locked("" if timeout else "mounted")
             if state == "error" or (state in HA_MOVES and not self.steps):
                 status = 409 if state == "error" else 503
-                raise Problem(status, f"Proxmox HA takes no request for VM {vm_id} ({state})")
+                raise ApiError(status, f"Proxmox HA takes no request for VM {vm_id} ({state})")
             if time.monotonic() > latest:
-                raise Problem(500, f"Proxmox HA has not {goal} VM {vm_id} ({state})")
+                raise ApiError(500, f"Proxmox HA has not {goal} VM {vm_id} ({state})")
             if request and wanted != goal and not has_request:
                 self.run(request.split())
                 request = ""  # only once: a person may overrule it
@@ -580,11 +583,11 @@ class Change:
                 turns.notify_all()
             time.sleep(1)
 
-    def conclude(self, problem: Problem) -> str:
-        """Return what became of it after a Problem, and add to that what is known."""
+    def conclude(self, problem: ApiError) -> str:
+        """Return what became of it after a ApiError, and add to that what is known."""
         now: Containers = {}
         if self.steps:
-            with suppress(Problem):
+            with suppress(ApiError):
                 now = self.fetch_now()
         outcome = outcome_of(self.steps, self.before, now)
         if outcome == NOTHING_DONE:
@@ -654,7 +657,7 @@ class Operation:
         self.values = values  # the same, with the id that was chosen for a clone
         self.vm_id: int = values["vm_id"]
         self.vm_ids = [values[name] for name in ("vm_id", "new_vm_id") if name in values]
-        self.sockets: set[socket.socket] = set()  # of the clients that wait for the answer
+        self.waiters: set[Callable[[], bool]] = set()  # each tells whether its client has left
         self.needs_client = True  # or it does not begin
         self.ahead: list[Operation] = []  # unfinished ones of the same containers
         self.requested = time.monotonic()
@@ -663,7 +666,7 @@ class Operation:
         self.busy_since = 0.0  # when its turn or last command began; 0 while it waits for either
         self.epoch = time.time() - self.requested  # added to these, it gives the time of day
         self.done = threading.Event()
-        self.problem: Problem | None = None
+        self.problem: ApiError | None = None
         self.outcome = ""
         self.data: Row = {}  # that of a success
 
@@ -678,13 +681,13 @@ class Operation:
                 for other in reversed(operations.values()):
                     if self.key and other.key == self.key and other.outcome != NOTHING_DONE:
                         if (other.route, other.asked) != (self.route, self.asked):
-                            raise Problem(409, f"This Idempotency-Key belongs to: {other}")
-                        other.sockets |= self.sockets
+                            raise ApiError(409, f"This Idempotency-Key belongs to: {other}")
+                        other.waiters |= self.waiters
                         other.needs_client &= self.needs_client
                         return other
                 self.take_place()
             in_background(self.carry_out)
-        except Problem as problem:
+        except ApiError as problem:
             self.end(problem, NOTHING_DONE)
         return self
 
@@ -694,7 +697,7 @@ class Operation:
         self.ahead = [other for other in unfinished if set(self.vm_ids) & set(other.vm_ids)]
         is_full = len(unfinished) >= MAX_OPERATIONS and not self.needs_client
         if is_full or len(self.ahead) >= MAX_QUEUE:
-            raise Problem(503, "Too many changes wait; try again later")
+            raise ApiError(503, "Too many changes wait; try again later")
         if len(operations) >= MAX_OPERATIONS:
             oldest = next((other.id for other in operations.values() if other.ended), "")
             operations.pop(oldest, None)
@@ -702,7 +705,7 @@ class Operation:
 
     def carry_out(self) -> None:
         """Wait for its turn, and change the container."""
-        problem: Problem | None = Problem(500, "Internal error; see the daemon's error log")
+        problem: ApiError | None = ApiError(500, "Internal error; see the daemon's error log")
         outcome = UNKNOWN
         change = Change(self)
         try:
@@ -710,13 +713,13 @@ class Operation:
             check_allowed(self.values)  # they may have changed
             change.node = find(self.vm_id).node
             if not cluster()[1] and (self.route.needs_quorum or ha_state(self.vm_id)):
-                raise Problem(503, "Without a quorum, one can only stop a container without HA")
+                raise ApiError(503, "Without a quorum, one can only stop a container without HA")
             if "new_vm_id" in self.route.parameters:
                 self.take_new_id()
             change.before = change.fetch_now()
             self.route.call(change, **self.values)
             problem = None
-        except Problem as raised:
+        except ApiError as raised:
             problem = raised
             outcome = change.conclude(raised)
         except Exception:
@@ -730,8 +733,8 @@ class Operation:
     def wait_for_turn(self) -> None:
         with turns:
             while True:
-                if self.needs_client and all(map(has_left, [*self.sockets])):
-                    raise Problem(503, "The connection ended before this began")
+                if self.needs_client and all(has_left() for has_left in self.waiters):
+                    raise ApiError(503, "The connection ended before this began")
                 problem = self.obstacle()
                 if not problem:
                     break
@@ -742,14 +745,14 @@ class Operation:
             self.began = self.busy_since = time.monotonic()
         log.info("change %s by %s: begun", self, self.client)
 
-    def obstacle(self) -> Problem | None:
+    def obstacle(self) -> ApiError | None:
         """Return what keeps it from beginning now."""
         if stopping.is_set():
-            return Problem(503, "The daemon is stopping")
+            return ApiError(503, "The daemon is stopping")
         while self.ahead and self.ahead[0].ended:
             del self.ahead[0]
         if self.ahead:
-            return Problem(409, f"VM {self.vm_id} is busy with: {self.ahead[0]}")
+            return ApiError(409, f"VM {self.vm_id} is busy with: {self.ahead[0]}")
         most: int = config.proxmox.max_commands or max(4, 2 * (os.cpu_count() or 1))
         busy = [other for other in operations.values() if other.busy_since]
         if self.route.is_heavy:
@@ -762,13 +765,13 @@ class Operation:
             busy = at_work
         if len(busy) < most:
             return None
-        return Problem(503, f"{len(busy)} other changes run, the first of them: {busy[0]}")
+        return ApiError(503, f"{len(busy)} other changes run, the first of them: {busy[0]}")
 
     def take_new_id(self) -> None:
         """Choose the id of a clone if none was given, so that no other operation takes it."""
         if "new_vm_id" in self.values:
             if self.values["new_vm_id"] in guests():
-                raise Problem(409, f"The id {self.values['new_vm_id']} is taken")
+                raise ApiError(409, f"The id {self.values['new_vm_id']} is taken")
             return
         free = free_ids()
         with turns:
@@ -782,11 +785,11 @@ class Operation:
             }
             vm_id = next((vm_id for vm_id in free if vm_id not in used), None)
             if vm_id is None:
-                raise Problem(409, "No allowed id is free for the clone")
+                raise ApiError(409, "No allowed id is free for the clone")
             self.vm_ids.append(vm_id)
             self.values = {**self.values, "new_vm_id": vm_id}
 
-    def end(self, problem: Problem | None, outcome: str) -> None:
+    def end(self, problem: ApiError | None, outcome: str) -> None:
         """Record how it ended, and wake those who wait for that."""
         count_scaling(self.route, self.vm_id, problem)
         with turns:
@@ -805,7 +808,7 @@ class Operation:
         if problem and outcome != NOTHING_DONE:
             log.warning("%s: %s: %s", self, outcome, problem.fields.get("details"))
 
-    def wait_for_answer(self, sock: socket.socket) -> Answer:
+    def wait_for_answer(self, has_left: Callable[[], bool]) -> Response:
         """Wait as long as the settings say, counted from its turn."""
         seconds = config.proxmox.long_change_timeout_seconds
         if self.route.scales:
@@ -814,22 +817,15 @@ class Operation:
             error = ""
             if self.began and time.monotonic() > self.began + seconds:
                 error = f"{self} did not finish in {seconds} s; it goes on in Proxmox"
-            elif has_left(sock) and (self.began or self.sockets != {sock}):
+            elif has_left() and (self.began or self.waiters != {has_left}):
                 error = "The connection ended; the change goes on"
             if error:
                 with turns:
-                    self.sockets.discard(sock)
-                return Problem(504, error, operation=self.id).answer(RUNNING)
+                    self.waiters.discard(has_left)
+                return ApiError(504, error, operation=self.id).response(RUNNING)
         if self.problem:
-            return self.problem.answer(self.outcome)
+            return self.problem.response(self.outcome)
         return success(self.route.success.format(**self.values), self.data or None)
-
-
-def has_left(sock: socket.socket) -> bool:
-    """Return whether a client has closed its side of a connection."""
-    poll = select.poll()
-    poll.register(sock, select.POLLRDHUP)
-    return bool(poll.poll(0))
 
 
 def finish_changes() -> None:
@@ -962,14 +958,14 @@ NOT_GROWN = re.compile(
 PCT_NAMES = {"newid": "new_vm_id", "hostname": "new_vm_name", "snapname": "snapshot_name"}
 
 
-def explain(step: Step, otherwise: str = "") -> Problem:
+def explain(step: Step, otherwise: str = "") -> ApiError:
     """Return why a command failed; `otherwise` is the error if it printed none."""
     log.warning("failed: %s: %s", step, step.printed)
     parameters = step.refused_parameters()
     if parameters:
         error = "; ".join(f"{PCT_NAMES.get(name, name)}: {what}" for name, what in parameters)
         status = 409 if "hotplug" in error else 400  # a running container did not take it
-        return Problem(status, error, details=step.printed)
+        return ApiError(status, error, details=step.printed)
     error = step.error or otherwise or str(step)
     # The program that failed says why, after its name: "mount: can't read superblock …".
     program = re.search(r"command '(?:\S*/)?([\w.-]+) .*exit code \d+", error)
@@ -978,7 +974,7 @@ def explain(step: Step, otherwise: str = "") -> Problem:
         error = next(said, error)
     known = [*REFUSALS.items(), *OTHERS.items()]
     status = next((status for status, text in known if re.search(text, error)), 500)
-    return Problem(status, error, details=step.printed)
+    return ApiError(status, error, details=step.printed)
 
 
 # Commands: `execute` is the only place that starts a process
@@ -999,7 +995,7 @@ NO_LOGIN = re.compile(r"(?m)^ssh: |^Host key verif|Permission denied \(|banner e
 def run_on(node: Node, argv: list[str], reads: bool = False) -> Step:
     """Run a command on a node, and return how it ended.
 
-    One that only `reads` is killed if it takes too long. No other is ever killed. Problem 503 means
+    One that only `reads` is killed if it takes too long. No other is ever killed. ApiError 503 means
     that it was not started, or only reads, 504 that its result is unknown.
     """
     label = " ".join(argv[:2] if argv[0] == "pct" else argv[:1])
@@ -1011,8 +1007,8 @@ def run_on(node: Node, argv: list[str], reads: bool = False) -> Step:
         step.argv = argv
         if not node.local and step.exit == 255:
             if any(map(NO_LOGIN.search, step.err)):
-                raise Problem(503, f"No SSH to node '{node.name}'", details=step.printed)
-            raise Problem(504, f"The connection broke; {' '.join(argv[:3])} may go on{where}")
+                raise ApiError(503, f"No SSH to node '{node.name}'", details=step.printed)
+            raise ApiError(504, f"The connection broke; {' '.join(argv[:3])} may go on{where}")
         if not node.local and step.exit and step.exit > 128:
             step.exit = 128 - step.exit  # a signal ended it there
         ended = "failed" if step.exit else "ok"
@@ -1020,11 +1016,11 @@ def run_on(node: Node, argv: list[str], reads: bool = False) -> Step:
         log.info("ran %s%s: exit %d in %.3f s", shlex.join(argv), where, step.exit, took)
         metrics.observe(f'api_command_duration_seconds{{command="{label}"}}', took)
         return step
-    except Problem as problem:
+    except ApiError as problem:
         ended = "not_started" if problem.status == 503 else ended
         log.warning("%s%s: %s", shlex.join(argv), where, problem.error)
         if reads:
-            raise Problem(503, f"{problem.error}{where}", **problem.fields) from None
+            raise ApiError(503, f"{problem.error}{where}", **problem.fields) from None
         raise
     finally:
         metrics.add(f'api_commands_total{{command="{label}",result="{ended}"}}')
@@ -1037,7 +1033,7 @@ def execute(argv: list[str], reads: bool) -> Step:
     """Start a process, and wait until it ends."""
     hung[:] = [process for process in hung if process.poll() is None]
     if any(process.args == argv for process in hung):
-        raise Problem(504, f"The same command still hangs: {' '.join(argv[:3])}")
+        raise ApiError(504, f"The same command still hangs: {' '.join(argv[:3])}")
     # It inherits PATH only, not what systemd passes to the daemon, such as credentials.
     environment = {"PATH": os.environ.get("PATH", os.defpath), "LC_ALL": "C.UTF-8"}
     environment |= {"HOME": "/root", "USER": "root"}
@@ -1055,7 +1051,7 @@ def execute(argv: list[str], reads: bool) -> Step:
             umask=0o022,  # with 0077, a clone could not open its own root folder
         )
     except OSError as error:
-        raise Problem(503, f"{argv[0]} cannot be started: {error.strerror}") from None
+        raise ApiError(503, f"{argv[0]} cannot be started: {error.strerror}") from None
     with out, err:
         seconds: int = config.proxmox.read_timeout_seconds
         try:
@@ -1063,7 +1059,7 @@ def execute(argv: list[str], reads: bool) -> Step:
         except subprocess.TimeoutExpired:
             os.killpg(process.pid, signal.SIGKILL)
             hung.append(process)
-            raise Problem(504, f"No answer within {seconds} s") from None
+            raise ApiError(504, f"No answer within {seconds} s") from None
         texts = [os.pread(file.fileno(), 1 << 24, 0) for file in (out, err)]
         return Step(argv, process.returncode, *(text.decode(errors="replace") for text in texts))
 
@@ -1071,7 +1067,7 @@ def execute(argv: list[str], reads: bool) -> Step:
 def over_ssh(node: Node, argv: list[str]) -> list[str]:
     """Return the ssh command for a node, with the options of Proxmox's tools (PVE::SSHInfo)."""
     if not node.online or not node.address:
-        raise Problem(503, f"Node '{node.name}' is offline")
+        raise ApiError(503, f"Node '{node.name}' is offline")
     ssh = (
         f"ssh -e none -o BatchMode=yes -o HostKeyAlias={node.name} -o LogLevel=ERROR"
         " -o ConnectTimeout=4 -o ServerAliveInterval=10 -o ServerAliveCountMax=3"
@@ -1098,7 +1094,7 @@ def fetch_files(node: Node, paths: list[str]) -> list[str | None]:
             lines[path] += line + "\n"
         check, *texts = (lines.get(path) for path in (members, *paths))
     if check is None:
-        raise Problem(503, f"{pve_path('')} cannot be read on node '{node.name}'")
+        raise ApiError(503, f"{pve_path('')} cannot be read on node '{node.name}'")
     return texts
 
 
@@ -1139,7 +1135,7 @@ probing = threading.Lock()
 
 
 @endpoint("GET", "/health/check", result="Health")
-def check_health() -> Answer:
+def check_health() -> Response:
     """Check whether Proxmox's commands work."""
     global last_health
     with probing:
@@ -1149,13 +1145,13 @@ def check_health() -> Answer:
         try:
             step = run_on(Node("localhost"), ["pct", "list"], reads=True)
             error = explain(step).error if step.exit else None
-        except Problem as problem:
+        except ApiError as problem:
             error = problem.error
         detail = error or f"pct list answered in {time.monotonic() - started:.2f} s"
         body = Row(status="unhealthy" if error else "healthy", timestamp=utc(time.time()))
         body["checks"] = {"lxc_commands": {"ok": not error, "detail": detail}}
         later = {"Retry-After": str(math.ceil(HEALTH_SECONDS))} if error else {}
-        last_health = time.monotonic(), json_answer(503 if error else 200, body, later)
+        last_health = time.monotonic(), json_response(503 if error else 200, body, later)
         return last_health[1]
 
 
@@ -1163,15 +1159,15 @@ readers: dict[str, threading.Semaphore] = defaultdict(lambda: threading.Semaphor
 
 
 @endpoint("GET", "/resource/node/status", result="data:NodeStatus")
-def show_node(node_name: str) -> Answer:
+def show_node(node_name: str) -> Response:
     """Show a node's load, memory and disk."""
     nodes = {node.name: node for node in managed_nodes()}
     if node_name not in nodes:
-        raise Problem(404, f"Node '{node_name}' does not exist; known: {', '.join(nodes)}")
+        raise ApiError(404, f"Node '{node_name}' does not exist; known: {', '.join(nodes)}")
     node = nodes[node_name]
     files = [MEMINFO, "/proc/loadavg", "/proc/uptime", "/proc/stat"]
     if not readers[node_name].acquire(timeout=config.proxmox.read_timeout_seconds):
-        raise Problem(503, f"Too many requests wait for node '{node_name}'")
+        raise ApiError(503, f"Too many requests wait for node '{node_name}'")
     try:
         texts = fetch_files(node, [*files, "/usr/share/perl5/PVE/pvecfg.pm"])
     finally:
@@ -1185,21 +1181,21 @@ def show_node(node_name: str) -> Answer:
 
 
 @endpoint("GET", "/resource/vm/list", result="data:[Container]")
-def list_containers() -> Answer:
+def list_containers() -> Response:
     """List all containers, in a cluster those of all nodes, with what they use."""
     containers = observed(configurations(managed_nodes()), closely=False)
     return success(f"Found {len(containers)} containers", [status_of(ct) for ct in containers])
 
 
 @endpoint("GET", "/resource/vm/status", result="data:ContainerStatus")
-def show_status(vm_id: int) -> Answer:
+def show_status(vm_id: int) -> Response:
     """Show a container's state and what it uses."""
     (ct,) = observed([find(vm_id)])
     return success(f"Retrieved status for VM {vm_id}", status_of(ct))
 
 
 @endpoint("GET", "/resource/vm/config", result="data:ContainerConfig")
-def show_config(vm_id: int) -> Answer:
+def show_config(vm_id: int) -> Response:
     """Show what a container is allotted, and the limits for scaling it."""
     ct = find(vm_id)
     soon = ct.after_restart()
@@ -1238,7 +1234,7 @@ def show_config(vm_id: int) -> Answer:
 
 
 @endpoint("GET", "/snapshot/list", result="data:[Snapshot]")
-def list_snapshots(vm_id: int) -> Answer:
+def list_snapshots(vm_id: int) -> Response:
     """List a container's snapshots, oldest first."""
     rows = []
     for name, values in find(vm_id).snapshots().items():
@@ -1255,7 +1251,7 @@ def list_snapshots(vm_id: int) -> Answer:
 
 
 @endpoint("GET", "/resource/cluster/status", result="data:ClusterStatus")
-def show_cluster() -> Answer:
+def show_cluster() -> Response:
     """Show the cluster's nodes and quorum."""
     name, quorate, nodes = cluster()
     rows = [node._asdict() for node in sorted(nodes)]
@@ -1267,7 +1263,7 @@ def show_cluster() -> Answer:
 
 
 @endpoint("GET", "/operations", result="data:[Operation]")
-def list_operations(id: str = "", vm_id: int = 0) -> Answer:
+def list_operations(id: str = "", vm_id: int = 0) -> Response:
     """List the last changes, newest first."""
     rows = []
     for operation in reversed(list(operations.values())):
@@ -1309,21 +1305,21 @@ scraping = threading.Lock()
 
 
 @endpoint("GET", "/metrics", result="text")
-def show_metrics() -> Answer:
+def show_metrics() -> Response:
     """Show metrics for Prometheus."""
     nodes = cluster()[2][:1]  # if this hangs, nobody waits for the lock
     with scraping:  # they are not counted by the rate limit
         text = metrics.render({**container_series(nodes), **own_series()})
-    return Answer(200, text.encode(), {}, "text/plain; version=0.0.4; charset=utf-8")
+    return Response(200, text.encode(), {}, "text/plain; version=0.0.4; charset=utf-8")
 
 
 @endpoint("GET", "/routes", result="Routes")
-def list_routes() -> Answer:
+def list_routes() -> Response:
     """Show this list."""
     rows = []
     for path, route in ENDPOINTS.items():
         rows.append(Row(endpoint=path, methods=[route.method], description=route.summary))
-    return json_answer(200, {"status": "success", "routes": rows})
+    return json_response(200, {"status": "success", "routes": rows})
 
 
 PAGE = """<!doctype html><html lang="en"><meta charset="utf-8"><title>lxc_autoscale_api</title>
@@ -1338,17 +1334,17 @@ from a JSON object. Those in brackets are optional. Links need no key.<dl>{rows}
 
 
 @endpoint("GET", "/", result="text")
-def show_page() -> Answer:
+def show_page() -> Response:
     """Show what this is, to people who open the address in a browser."""
     rows = ""
     for path, route in ENDPOINTS.items():
         if path.startswith("/resource/lxc/"):
             continue  # the same as /resource/vm/
-        name = f'<a href=".{path}">{path}</a>' if is_open(path) else path
+        name = f'<a href=".{path}">{path}</a>' if not needs_key(path) else path
         names = (name if needed else f"[{name}]" for name, needed in route.parameters.items())
         rows += f"<dt>{route.method} {' '.join([name, *names])}<dd>{route.summary}\n"
     text = PAGE.format(version=VERSION, rows=rows)
-    return Answer(200, text.encode(), {}, "text/html; charset=utf-8")
+    return Response(200, text.encode(), {}, "text/html; charset=utf-8")
 
 
 # The host: which containers there are, on which node, and what they use
@@ -1389,7 +1385,7 @@ class Container:
 
     def refuse_if_locked(self, harmless: str = "mounted") -> None:
         if self.lock and self.lock != harmless:
-            raise Problem(409, f"VM {self.vm_id} is locked ({self.lock})")
+            raise ApiError(409, f"VM {self.vm_id} is locked ({self.lock})")
 
     def is_set(self, name: str) -> bool:
         return BOOLEANS.get(self.values.get(name, "").lower(), False)
@@ -1495,7 +1491,7 @@ file_threads = ThreadPoolExecutor(32, "files")
 
 
 def in_time(read: Callable[..., T]) -> Callable[..., T]:
-    """Let a function fail with Problem 503 after FILE_SECONDS: /etc/pve is FUSE, and may hang."""
+    """Let a function fail with ApiError 503 after FILE_SECONDS: /etc/pve is FUSE, and may hang."""
 
     @wraps(read)
     def read_in_time(*arguments: Any) -> T:
@@ -1509,7 +1505,7 @@ def in_time(read: Callable[..., T]) -> Callable[..., T]:
             problem = "do not answer"
         except (OSError, ValueError, RuntimeError) as error:  # or there are too many threads
             problem = f"cannot be read ({error})"
-        raise Problem(503, f"Proxmox's files {problem}; see: systemctl status pve-cluster")
+        raise ApiError(503, f"Proxmox's files {problem}; see: systemctl status pve-cluster")
 
     return read_in_time
 
@@ -1567,7 +1563,7 @@ def read_pve(name: str) -> str | None:
 
 @in_time
 def find(vm_id: int) -> Container:
-    """Return a container with its configuration; Problem 404 if it does not exist."""
+    """Return a container with its configuration; ApiError 404 if it does not exist."""
     for _ in attempts(2):
         nodes = managed_nodes()
         for node in nodes:
@@ -1576,11 +1572,11 @@ def find(vm_id: int) -> Container:
                 return Container(vm_id, node, text)
         place, kind = guests().get(vm_id, ("", ""))
         if kind == "qemu":
-            raise Problem(404, f"{vm_id} is a virtual machine, not a container")
+            raise ApiError(404, f"{vm_id} is a virtual machine, not a container")
         if place not in [node.name for node in nodes]:
             where = f" here, but on node '{place}'" if place else ""
-            raise Problem(404, f"VM {vm_id} does not exist{where}")
-    raise Problem(503, f"VM {vm_id} moves to another node; ask again")
+            raise ApiError(404, f"VM {vm_id} does not exist{where}")
+    raise ApiError(503, f"VM {vm_id} moves to another node; ask again")
 
 
 @in_time
@@ -1798,7 +1794,7 @@ def addresses_of(pid: int | None, own: list[str]) -> list[str] | None:
     # Each address, with what makes others better.
     faults: dict[Any, tuple[bool, ...]] = {}
     for text in set(re.findall(r"\|-- (\S+)\n +/32 host LOCAL", trie.partition("Local:")[2])):
-        ip = ip_of(text)
+        ip = parse_ip(text)
         value = int.from_bytes(ip.packed, sys.byteorder)
         fitting = (route for route in routes if value & route[0] == route[1])
         mask, _, name = next(fitting, (0, 0, ""))
@@ -1897,92 +1893,7 @@ def node_status(node: Node, *texts: str | None) -> Row:
     )
 
 
-# Limits and metrics
-
-
-class RateLimiter:
-    """Allows each client so many requests in any time window."""
-
-    def __init__(self) -> None:
-        self.lock = threading.Lock()
-        # The times of each client's requests; the most recent client is last.
-        self.clients: OrderedDict[str, deque[float]] = OrderedDict()
-
-    def admit(self, client: str) -> Texts:
-        """Count a request; return the rate limit's headers, or raise Problem 429."""
-        limit = config.rate_limiting.max_requests_per_minute
-        window = config.rate_limiting.time_window_seconds
-        with self.lock:
-            now = time.monotonic()
-            while self.clients and next(iter(self.clients.values()))[-1] <= now - window:
-                self.clients.popitem(last=False)
-            if client not in self.clients and len(self.clients) >= MAX_CLIENTS:
-                client = "others"  # share one count, so memory stays bounded
-            times = self.clients.setdefault(client, deque())
-            while times and times[0] <= now - window:
-                times.popleft()
-            admitted = len(times) < limit
-            if admitted:
-                times.append(now)
-                self.clients.move_to_end(client)
-            left = limit - len(times)
-            seconds = times[0] + window - now
-        headers = {
-            "X-RateLimit-Limit": str(limit),
-            "X-RateLimit-Remaining": str(left),
-            "X-RateLimit-Reset": str(math.ceil(time.time() + seconds)),
-        }
-        if admitted:
-            return headers
-        metrics.add("api_rate_limited_total")
-        wait = max(1, math.ceil(seconds))
-        headers["Retry-After"] = str(wait)
-        raise Problem(
-            429,
-            "Rate limit exceeded",
-            headers,
-            retry_after_seconds=wait,
-            limit=limit,
-            window_seconds=window,
-        )
-
-
-limiter = RateLimiter()
-
-
-@lru_cache(maxsize=1000)
-def ip_of(text: str) -> Any:
-    """Return an IP address, an IPv4-mapped one as IPv4."""
-    address = ipaddress.ip_address(text.partition("%")[0])
-    return getattr(address, "ipv4_mapped", None) or address
-
-
-def counted_as(address: str) -> str:
-    """Return what is counted as one client: an IPv4 address, or an IPv6 /64."""
-    if ip_of(address).version == 4 or ip_of(address).is_loopback:
-        return address
-    return str(ipaddress.ip_network((address, 64), strict=False))
-
-
-def is_trusted(address: str) -> bool:
-    return any(ip_of(address) in network for network in config.server.proxy_networks)
-
-
-def client_of(headers: Texts, address: str) -> tuple[str, bool]:
-    """Return (a client's address, whether its requests are limited)."""
-    # Only trusted proxies may name another client: the last one that is not a proxy itself.
-    hops = headers.get("x-forwarded-for") or headers.get("x-real-ip")
-    if not hops or not is_trusted(address):
-        return address, not ip_of(address).is_loopback
-    with suppress(ValueError):
-        for hop in reversed(hops.split(",")):
-            # Some add a port, or brackets around IPv6.
-            plain = re.sub(r"^\[(.+)\](:\d+)?$|^([\d.]+):\d+$", r"\1\3", hop.strip())
-            address = str(ip_of(plain))
-            if not is_trusted(address):
-                break
-    return address, True
-
+# Metrics
 
 # The metrics, without `lxc_autoscale_`, and their help. The kind follows from the name.
 OWN_METRICS = """
@@ -2108,12 +2019,12 @@ def container_series(nodes: list[Node]) -> dict[str, float]:
     return series
 
 
-def count_scaling(route: Endpoint, vm_id: int, problem: Problem | None) -> None:
+def count_scaling(route: Endpoint, vm_id: int, problem: ApiError | None) -> None:
     """Count a change of what a container is allotted, or why there was none."""
     if not route.scales:
         return
     container = "unknown"  # somebody may make up any number of ids
-    with suppress(Problem):
+    with suppress(ApiError):
         container = str(vm_id) if vm_id in guests() else container
     labels = f'container_id="{container}",resource="{route.scales}"'
     if problem:
@@ -2133,7 +2044,7 @@ def own_series() -> dict[str, float]:
         f'api_build_info{{version="{VERSION}",python_version="{python}"}}': 1,
         "api_commands_in_progress": sum(bool(operation.began) for operation in unfinished),
         "api_commands_waiting": sum(not operation.began for operation in unfinished),
-        "api_requests_in_progress": sum(other.phase == "works" for other in list(handlers)),
+        "api_requests_in_progress": len(connections_in(Phase.HANDLING)),
         "process_cpu_seconds_total": time.process_time(),
         "process_open_fds": len(os.listdir("/proc/self/fd")) - 1,
         "process_max_fds": resource.getrlimit(resource.RLIMIT_NOFILE)[0],
@@ -2143,128 +2054,229 @@ def own_series() -> dict[str, float]:
     }
 
 
-# From a request to its endpoint
+# From a request to its endpoint: rate limit, authentication, routing
 
 
-OPEN_PATHS = ("/", "/health/check", "/metrics")  # a setting decides on the last
+class Request(NamedTuple):
+    method: str
+    path: str
+    query: str
+    headers: Headers
+    body: bytes | None
+    client: str  # its IP address, also behind a trusted proxy
+    is_rate_limited: bool  # whether the rate limit applies to this client
+    is_exposed: bool  # it crossed the network unencrypted, although TLS is configured
+    has_disconnected: Callable[[], bool]
 
 
-def is_open(path: str) -> bool:
-    """Return whether a path needs no key."""
+CHANGE_METHODS = ("POST", "DELETE")
+OPEN_PATHS = ("/", "/health/check", "/metrics")
+
+
+def needs_key(path: str) -> bool:
+    """Return whether a path needs an API key when authentication is enabled."""
     if path == "/metrics":
-        return config.authentication.metrics == "open"
-    return path in OPEN_PATHS
+        return config.authentication.metrics == "key"
+    return path not in OPEN_PATHS
 
 
-def answer(request: Handler) -> Answer:
-    """Return the answer to a request, whatever happens."""
-    headers: Texts = {}
-    is_change = request.method in ("POST", "DELETE")
-    needs_key = config.authentication.enabled and not is_open(request.path)
-    scrapes = request.path == "/metrics" and not needs_key
+def handle_request(request: Request) -> Response:
+    """Return the response to a request, whatever happens."""
+    is_protected = config.authentication.enabled and needs_key(request.path)
+    is_open_scrape = request.path == "/metrics" and not is_protected
+    limits = config.rate_limiting
+    if not limits.enabled or not request.is_rate_limited or is_open_scrape:
+        return authenticate_and_dispatch(request, is_protected)
+    limit, window = limits.max_requests_per_minute, limits.time_window_seconds
+    quota = rate_limiter.admit(counted_as(request.client), limit, window, time.monotonic())
+    headers = {
+        "X-RateLimit-Limit": str(limit),
+        "X-RateLimit-Remaining": str(quota.remaining),
+        "X-RateLimit-Reset": str(math.ceil(time.time() + quota.reset_seconds)),
+    }
+    if quota.is_admitted:
+        response = authenticate_and_dispatch(request, is_protected)
+    else:
+        metrics.add("api_rate_limited_total")
+        wait = max(1, math.ceil(quota.reset_seconds))
+        body = Row(
+            status="error",
+            error="Rate limit exceeded",
+            retry_after_seconds=wait,
+            limit=limit,
+            window_seconds=window,
+        )
+        response = json_response(429, body, {"Retry-After": str(wait)})
+    return response._replace(headers=response.headers | headers)
+
+
+def authenticate_and_dispatch(request: Request, is_protected: bool) -> Response:
     try:
-        if config.rate_limiting.enabled and request.limited and not scrapes:
-            headers = limiter.admit(counted_as(request.client))
-        if request.exposed and (needs_key or key_of(request)):
-            address = f"https://{request.headers.get('host', 'NAME:PORT')}"
-            trust = "install.sh prints a curl line that trusts it"
-            proxy = "a reverse proxy belongs in server.trusted_proxies"
-            raise Problem(400, f"This port speaks TLS: ask for {address} ({trust}); {proxy}")
-        result = dispatch(request, authenticate(request) if needs_key else "")
-    except Problem as problem:
-        has_outcome = is_change and problem.status not in (401, 429)
-        result = problem.answer(NOTHING_DONE if has_outcome else None)
+        if request.is_exposed and (is_protected or key_of(request)):
+            raise ApiError(
+                400,
+                f"HTTPS required: use https://{request.headers.get('host', 'NODE:PORT')}"
+                " (install.sh prints a curl command that trusts the certificate);"
+                " a reverse proxy must be listed in server.trusted_proxies",
+            )
+        return dispatch(request, authenticate(request) if is_protected else "")
+    except ApiError as error:
+        has_outcome = request.method in CHANGE_METHODS and error.status != 401
+        return error.response(NOTHING_DONE if has_outcome else None)
     except Exception:
         log.exception("internal error in %s %s", request.method, request.path)
-        internal = Problem(500, "Internal error; see the daemon's error log")
-        result = internal.answer(UNKNOWN if is_change else None)
-    return result._replace(headers={**result.headers, **headers}) if headers else result
+        internal = ApiError(500, "Internal error; see the daemon's error log")
+        return internal.response(UNKNOWN if request.method in CHANGE_METHODS else None)
+
+
+class Quota(NamedTuple):
+    is_admitted: bool
+    remaining: int  # requests that the client may still send now
+    reset_seconds: float  # until it may send one more than that
+
+
+class RateLimiter:
+    """Allows each client a number of requests in a sliding time window."""
+
+    def __init__(self) -> None:
+        self.lock = threading.Lock()
+        # The times of each client's requests; the most recent client is last.
+        self.clients: OrderedDict[str, deque[float]] = OrderedDict()
+
+    def admit(self, client: str, limit: int, window: float, now: float) -> Quota:
+        """Count a request, unless it exceeds the limit."""
+        with self.lock:
+            while self.clients and next(iter(self.clients.values()))[-1] <= now - window:
+                self.clients.popitem(last=False)
+            if client not in self.clients and len(self.clients) >= MAX_CLIENTS:
+                client = "others"  # they share one count, so memory stays bounded
+            times = self.clients.setdefault(client, deque())
+            while times and times[0] <= now - window:
+                times.popleft()
+            is_admitted = len(times) < limit
+            if is_admitted:
+                times.append(now)
+                self.clients.move_to_end(client)
+            return Quota(is_admitted, limit - len(times), times[0] + window - now)
+
+
+rate_limiter = RateLimiter()
+
+
+@lru_cache(maxsize=1000)
+def parse_ip(text: str) -> IPAddress:
+    """Return an IP address without its zone, and an IPv4-mapped address as IPv4."""
+    address = ipaddress.ip_address(text.partition("%")[0])
+    return getattr(address, "ipv4_mapped", None) or address
+
+
+def counted_as(address: str) -> str:
+    """Return what counts as one client: an IPv4 address, or an IPv6 /64."""
+    if parse_ip(address).version == 4 or parse_ip(address).is_loopback:
+        return address
+    return str(ipaddress.ip_network((address, 64), strict=False))
+
+
+def is_trusted_proxy(address: str) -> bool:
+    return any(parse_ip(address) in network for network in config.server.proxy_networks)
+
+
+def client_of(headers: Headers, address: str) -> tuple[str, bool]:
+    """Return the client's address, and whether the rate limit applies to it."""
+    # Only a trusted proxy may name the client: the last hop that is not a trusted proxy itself.
+    hops = headers.get("x-forwarded-for") or headers.get("x-real-ip")
+    if not hops or not is_trusted_proxy(address):
+        return address, not parse_ip(address).is_loopback
+    with suppress(ValueError):
+        for hop in reversed(hops.split(",")):
+            # Some proxies add a port, or brackets around an IPv6 address.
+            plain = re.sub(r"^\[(.+)\](:\d+)?$|^([\d.]+):\d+$", r"\1\3", hop.strip())
+            address = str(parse_ip(plain))
+            if not is_trusted_proxy(address):
+                break
+    return address, True
 
 
 def fingerprint(key: str) -> str:
     return hashlib.sha256(key.encode()).hexdigest()[:8]
 
 
-def key_of(request: Handler) -> str:
-    """Return the key that a request has; one in the query ends up in the logs of proxies."""
+def key_of(request: Request) -> str:
+    """Return the API key that a request carries."""
     kind, _, bearer = request.headers.get("authorization", "").partition(" ")
     given = request.headers.get("x-api-key") or (bearer.strip() if kind.lower() == "bearer" else "")
     return given or dict(parse_qsl(request.query)).get("api_key", "")
 
 
-def authenticate(request: Handler) -> str:
-    """Return the fingerprint of a request's key; Problem 401, or 403 if it may only read."""
+def authenticate(request: Request) -> str:
+    """Return the fingerprint of a request's API key; raise 401 or 403 if it is not sufficient."""
     given = key_of(request)
-    # This takes the same time, no matter how much of a key is right.
     keys = config.authentication
-    fitting = [key for key in keys.all_keys if hmac.compare_digest(key.encode(), given.encode())]
-    if not fitting:
+    # This takes the same time however much of a key is right.
+    matches = [key for key in keys.all_keys if hmac.compare_digest(key.encode(), given.encode())]
+    if not matches:
         metrics.add("api_auth_failures_total")
         headers = {"WWW-Authenticate": 'ApiKey realm="lxc_autoscale_api"'}
-        raise Problem(401, "Missing or invalid API key", headers)
-    if given in keys.read_only_keys and request.method in ("POST", "DELETE"):
-        raise Problem(403, "This key may only read")
+        raise ApiError(401, "Missing or invalid API key", headers=headers)
+    if given in keys.read_only_keys and request.method in CHANGE_METHODS:
+        raise ApiError(403, "This API key is read-only (authentication.read_only_keys)")
     return fingerprint(given)
 
 
-def dispatch(request: Handler, key: str) -> Answer:
-    """Call the endpoint of a request that reads, or make an operation of one that changes."""
+def dispatch(request: Request, key: str) -> Response:
+    """Call a read endpoint, or queue a change. `key` is the fingerprint of the client's key."""
     route = ENDPOINTS.get(request.path)
     if not route:
-        raise Problem(404, f"Unknown path {redact(request.path)[:200]}; GET /routes lists all")
-    allow = {"Allow": f"{'GET, HEAD' if route.method == 'GET' else route.method}, OPTIONS"}
-    if request.method == "OPTIONS":
-        return Answer(204, b"", allow)
-    if {"HEAD": "GET"}.get(request.method, request.method) != route.method:
-        raise Problem(405, f"Wrong method; this path takes {route.method}", allow)
-    sent: list[tuple[str, Any]] = []
-    if route.parameters:
-        sent = [pair for pair in read_query(request.query) if pair[0] != "api_key"]
-    elif request.path not in OPEN_PATHS:
-        # Monitors and browsers add a query; but a parameter of this API is a mistake.
-        pairs = parse_qsl(request.query)
-        sent = [pair for pair in pairs if ALIASES.get(pair[0], pair[0]) in PARAMETERS]
-    if route.method == "GET":
-        result: Answer = route.call(**read_parameters(route, sent))
-        return result
-    if sent and route.method == "POST":
-        raise Problem(400, "Parameters of a POST belong in the body, as JSON")
-    if request.body or route.method == "POST":  # that of a DELETE may be dropped
-        sent += read_json(request.headers, request.body)
+        path = redact(request.path)[:200]
+        raise ApiError(404, f"Unknown path {path}; GET /routes lists all endpoints")
+    methods = ("GET", "HEAD") if route.method == "GET" else (route.method,)
+    if request.method not in methods:
+        allow = {"Allow": ", ".join([*methods, "OPTIONS"])}
+        if request.method == "OPTIONS":
+            return Response(204, b"", allow)
+        raise ApiError(405, f"Method not allowed; use {route.method} for this path", headers=allow)
+    parameters = validate(route, sent_parameters(route, request))
+    if route.method != "GET":
+        return submit_change(route, parameters, request, key)
+    response: Response = route.call(**parameters)
+    return response
+
+
+def submit_change(route: Endpoint, parameters: JSON, request: Request, key: str) -> Response:
     client = f"{request.client} with key {key}" if key else request.client
     repeated = request.headers.get("idempotency-key", "")
     repeated = f"{key} {repeated}" if repeated else ""
     is_async = "respond-async" in request.headers.get("prefer", "").lower()
-    operation = Operation(route, read_parameters(route, sent), client, repeated)
+    operation = Operation(route, parameters, client, repeated)
     operation.needs_client = not is_async
-    operation.sockets = {request.connection}
+    operation.waiters = {request.has_disconnected}
     operation = operation.enqueue()
     if operation.problem or not is_async:
-        return operation.wait_for_answer(request.connection)
+        return operation.wait_for_answer(request.has_disconnected)
     body = Row(status="accepted", message=f"Accepted: {operation}", operation=operation.id)
     headers = {"Location": f"/operations?id={operation.id}", "Preference-Applied": "respond-async"}
-    return json_answer(202, body, headers)
+    return json_response(202, body, headers)
 
 
 def check_allowed(values: Row) -> None:
-    """Raise Problem if the settings, or values that do not go together, forbid a change."""
+    """Raise ApiError if the settings, or values that do not go together, forbid a change."""
     vm_ids = [values[name] for name in ("vm_id", "new_vm_id") if name in values]
     if len(set(vm_ids)) < len(vm_ids):
-        raise Problem(400, "Invalid new_vm_id: must differ from vm_id")
+        raise ApiError(400, "Invalid new_vm_id: must differ from vm_id")
     ip, gateway = values.get("ip", "dhcp"), values.get("gateway")
     if gateway and (ip == "dhcp" or (":" in ip) != (":" in gateway)):
-        raise Problem(400, "Invalid gateway: it needs a static ip of the same kind")
+        raise ApiError(400, "Invalid gateway: it needs a static ip of the same kind")
     allowed = config.containers.allowed
     for vm_id in vm_ids:
         if vm_id in config.containers.protected:
-            raise Problem(403, f"VM {vm_id} is protected (containers.protected)")
+            raise ApiError(403, f"VM {vm_id} is protected (containers.protected)")
         if allowed and vm_id not in allowed:
-            raise Problem(403, f"VM {vm_id} may not be changed (containers.allowed)")
+            raise ApiError(403, f"VM {vm_id} may not be changed (containers.allowed)")
     limits = {"cores": "max_cores", "memory": "max_memory_mb", "swap": "max_memory_mb"}
     for name, setting in limits.items():
         most = getattr(config.containers, setting)
         if values.get(name, 0) > most:
-            raise Problem(400, f"Invalid {name}: at most {most} (containers.{setting})")
+            raise ApiError(400, f"Invalid {name}: at most {most} (containers.{setting})")
 
 
 # Validation of parameters and settings
@@ -2386,49 +2398,64 @@ ALIASES = {
 }
 
 
-def read_parameters(route: Endpoint, sent: Iterable[tuple[str, Any]]) -> Row:
-    """Check what was sent, and return it as {name: value}, in the order of the endpoint."""
+def sent_parameters(route: Endpoint, request: Request) -> list[tuple[str, Any]]:
+    """Return the names and values in a request's query and body, repeated names included."""
+    if request.path in OPEN_PATHS:
+        return []  # monitors and browsers add all sorts of queries
+    if not route.parameters:  # only a parameter of this API is a mistake here
+        pairs = parse_qsl(request.query)
+        return [(name, value) for name, value in pairs if name in PARAMETERS or name in ALIASES]
+    try:
+        pairs = parse_qsl(
+            request.query, keep_blank_values=True, errors="strict", max_num_fields=100
+        )
+    except ValueError:
+        raise ApiError(400, "Invalid query: expected name=value&…, percent-encoded") from None
+    query = [(name, value) for name, value in pairs if name != "api_key"]
+    if route.method == "POST" and query:
+        raise ApiError(400, "Send the parameters of a POST as JSON in the body, not in the query")
+    if route.method == "POST" or (route.method == "DELETE" and request.body):
+        return [*query, *parse_json_body(request)]
+    return query
+
+
+def parse_json_body(request: Request) -> tuple[tuple[str, Any], ...]:
+    if request.body is None:
+        raise ApiError(411, "Missing body: send the parameters as a JSON object")
+    # A foreign web page cannot make a browser send this type, so it cannot change a container.
+    json_type = r"(?i)([^;,]+, *)?application/json *([;,]|$)"  # some clients send two types
+    if not re.match(json_type, request.headers.get("content-type", "")):
+        raise ApiError(415, "The body must be JSON: send Content-Type: application/json")
+    value = None
+    with suppress(ValueError, RecursionError):
+        value = json.loads(request.body.decode("utf-8-sig"), object_pairs_hook=tuple)
+    if not isinstance(value, tuple):
+        raise ApiError(400, 'Invalid JSON: the body must be an object, such as {"vm_id": 104}')
+    return value
+
+
+def validate(route: Endpoint, sent: Iterable[tuple[str, Any]]) -> JSON:
+    """Check the parameters of a request, and return them in the order of the endpoint's."""
     known = route.parameters
-    values: Row = {}
+    values: JSON = {}
     for given, value in sent:
         name = ALIASES.get(given, given)
         if name not in known:
-            shown = f" '{given}'" if re.fullmatch("[A-Za-z_]{1,32}", given) else ""  # or a key?
-            raise Problem(400, f"Unknown parameter{shown}; known: {', '.join(known) or 'none'}")
+            # Anything that does not look like a name might be an API key.
+            shown = f" '{given}'" if re.fullmatch("[A-Za-z_]{1,32}", given) else ""
+            expected = ", ".join(known) or "none"
+            raise ApiError(400, f"Unknown parameter{shown}; this endpoint takes: {expected}")
         if value is None and not known[name]:
             continue  # generated clients send optional parameters as null
         value = PARAMETERS[name].parse(value)
         if value is None:
-            raise Problem(400, f"Invalid {given}: must be {PARAMETERS[name].description}")
+            raise ApiError(400, f"Invalid {given}: must be {PARAMETERS[name].description}")
         if values.setdefault(name, value) != value:
-            raise Problem(400, f"Invalid {given}: {name} is given with two values")
-    for name, required in known.items():
-        if required and name not in values:
-            raise Problem(400, f"Missing {name}: must be {PARAMETERS[name].description}")
+            raise ApiError(400, f"Invalid {given}: {name} was sent twice, with different values")
+    for name, is_required in known.items():
+        if is_required and name not in values:
+            raise ApiError(400, f"Missing {name}: must be {PARAMETERS[name].description}")
     return {name: values[name] for name in known if name in values}
-
-
-def read_query(query: str) -> list[tuple[str, str]]:
-    try:
-        return parse_qsl(query, keep_blank_values=True, errors="strict", max_num_fields=100)
-    except ValueError:
-        raise Problem(400, "Invalid query: expected name=value&…, percent-encoded") from None
-
-
-def read_json(headers: Texts, body: bytes | None) -> Iterable[tuple[str, Any]]:
-    """Return the names and values of the JSON object in a body, repeated names included."""
-    if body is None:
-        raise Problem(411, "Missing body: send the parameters as a JSON object")
-    # A web page that somebody opens cannot send this type, so it cannot change a container.
-    kind = r"(?i)([^;,]+, *)?application/json *([;,]|$)"  # some clients send two
-    if not re.match(kind, headers.get("content-type", "")):
-        raise Problem(415, "The body must be JSON: send Content-Type: application/json")
-    value = None
-    with suppress(ValueError, RecursionError):
-        value = json.loads(body.decode("utf-8-sig"), object_pairs_hook=tuple)
-    if not isinstance(value, tuple):
-        raise Problem(400, 'Invalid JSON: the body must be an object, such as {"vm_id": 104}')
-    return value
 
 
 # OpenAPI
@@ -2548,7 +2575,7 @@ def describe(path: str, route: Endpoint) -> Row:
 
 
 @endpoint("GET", "/openapi.json", result="object")
-def show_openapi() -> Answer:
+def show_openapi() -> Response:
     """Show this API's description in OpenAPI 3.1."""
     # A key in the query works, too, but ends up in the logs of proxies.
     key = {"type": "apiKey", "in": "header", "name": "X-API-Key"}
@@ -2562,38 +2589,57 @@ def show_openapi() -> Answer:
         "paths": paths,
         "components": {"securitySchemes": {"header": key}, "schemas": schemas},
     }
-    return json_answer(200, document)
+    return json_response(200, document)
 
 
 # HTTP
 
 # No pattern here has two adjacent repetitions that match the same characters, so the time to match
 # grows only with a request's length.
-FIRST_LINE = re.compile(rb"(?i)([a-z]{1,16}) (?:https?://[^/?# ]+)?(/[!-~]*) HTTP/1\.([0-9])\r\n")
+REQUEST_LINE = re.compile(rb"(?i)([a-z]{1,16}) (?:https?://[^/?# ]+)?(/[!-~]*) HTTP/1\.([0-9])\r\n")
 HEADER = re.compile(rb"([!#$%&'*+.^_`|~0-9A-Za-z-]+):([\t -~\x80-\xff]*)\r\n")
 CHUNK = re.compile(rb"([0-9A-Fa-f]{1,8})[ \t]*(?:;[\t -~]*)?\r\n")
 METHODS = ("GET", "HEAD", "POST", "DELETE", "OPTIONS")
 
 
+class RequestLine(NamedTuple):
+    method: str = "-"
+    path: str = "-"
+    query: str = ""
+    is_http_1_0: bool = False
+
+
+def parse_request_line(line: bytes) -> RequestLine:
+    found = REQUEST_LINE.fullmatch(line)
+    if not found:
+        raise ApiError(400, "Invalid request line: expected METHOD /path HTTP/1.1")
+    path, _, query = found[2].decode().partition("?")
+    if "//" in path:  # the client's base URL ends with a slash
+        collapsed = re.sub("//+", "/", path)
+        path = collapsed if collapsed in ENDPOINTS else path
+    return RequestLine(found[1].decode(), path, query, found[3] == b"0")
+
+
 def read_lines(file: BinaryIO) -> list[bytes]:
+    """Read up to an empty line, and return the lines before it."""
     lines = [b""]
     left = MAX_HEAD
     while lines[-1] != b"\r\n":
         lines.append(file.readline(left))
         left -= len(lines[-1])
         if left <= 0:
-            raise Problem(431, f"The headers are longer than {MAX_HEAD} bytes")
+            raise ApiError(431, f"The headers are longer than {MAX_HEAD} bytes")
         if not lines[-1].endswith(b"\n"):
-            raise Problem(408, "The request did not arrive in time")
-    return lines[1:-1]  # without the empty one
+            raise ApiError(408, "The request did not arrive in time")
+    return lines[1:-1]
 
 
-def read_headers(lines: list[bytes]) -> Texts:
-    headers: Texts = {}
+def parse_headers(lines: list[bytes]) -> Headers:
+    headers: Headers = {}
     for line in lines:
         parts = HEADER.fullmatch(line)
         if not parts:
-            raise Problem(400, "Bad header: expected 'Name: value' and CR LF")
+            raise ApiError(400, "Bad header: expected 'Name: value' and CR LF")
         name = parts[1].decode().lower()
         value = parts[2].decode("latin-1").strip(" \t")
         # A header may come twice, except those by which a proxy may see another request: two
@@ -2608,19 +2654,19 @@ def read_headers(lines: list[bytes]) -> Texts:
 def read_exactly(file: BinaryIO, size: int) -> bytes:
     data = file.read(size)
     if len(data) < size:
-        raise Problem(408, "The body did not arrive in time")
+        raise ApiError(408, "The body did not arrive in time")
     return data
 
 
-def read_body(file: BinaryIO, headers: Texts, modern: bool) -> bytes | None:
+def read_body(file: BinaryIO, headers: Headers, is_http_1_0: bool) -> bytes | None:
     length = headers.get("content-length")
     coding = headers.get("transfer-encoding")
     if length is None and coding is None:
         return None
-    chunked = coding and coding.lower() == "chunked" and modern and not length
+    chunked = coding and coding.lower() == "chunked" and not is_http_1_0 and not length
     if (coding and not chunked) or not re.fullmatch("[0-9]{1,15}", length or "0"):
-        raise Problem(400, "Bad Content-Length or Transfer-Encoding")
-    too_long = Problem(413, f"The body is longer than {MAX_BODY} bytes")
+        raise ApiError(400, "Bad Content-Length or Transfer-Encoding")
+    too_long = ApiError(413, f"The body is longer than {MAX_BODY} bytes")
     if int(length or 0) > MAX_BODY:
         raise too_long
     if not coding:
@@ -2636,44 +2682,65 @@ def read_body(file: BinaryIO, headers: Texts, modern: bool) -> bytes | None:
         body += read_exactly(file, size)
         if read_exactly(file, 2) != b"\r\n":
             break
-    raise Problem(400, "Bad chunk")
+    raise ApiError(400, "Bad chunk")
 
 
-def head_of(answer: Answer, close: bool) -> bytes:
-    phrase = http.client.responses.get(answer.status, "Unknown")
+def serialize_head(response: Response, close: bool) -> bytes:
+    phrase = http.client.responses.get(response.status, "Unknown")
     date = utc(int(time.time()), "%a, %d %b %Y %H:%M:%S GMT")
-    headers = "".join(f"{name}: {value}\r\n" for name, value in answer.headers.items())
-    if answer.status != 204:
-        headers += f"Content-Type: {answer.content_type}\r\nContent-Length: {len(answer.body)}\r\n"
+    headers = "".join(f"{name}: {value}\r\n" for name, value in response.headers.items())
+    if response.status != 204:
+        headers += f"Content-Type: {response.content_type}\r\n"
+        headers += f"Content-Length: {len(response.body)}\r\n"
     return (
-        f"HTTP/1.1 {answer.status} {phrase}\r\nDate: {date}\r\n"
+        f"HTTP/1.1 {response.status} {phrase}\r\nDate: {date}\r\n"
         f"Server: lxc_autoscale_api/{VERSION}\r\nCache-Control: no-store\r\n"
         f"X-Content-Type-Options: nosniff\r\n{headers}"
         f"Connection: {'close' if close else 'keep-alive'}\r\n\r\n"
     ).encode("latin-1", "replace")
 
 
-handlers: set[Handler] = set()  # one for each connection
+def has_disconnected(sock: socket.socket) -> bool:
+    """Return whether the client has closed its side of a connection."""
+    poll = select.poll()
+    poll.register(sock, select.POLLRDHUP)
+    return bool(poll.poll(0))
+
+
+class Phase(Enum):
+    """What a connection is doing."""
+
+    IDLE = auto()  # it waits for a request, so it may be closed without harm
+    READING = auto()
+    HANDLING = auto()
+    WRITING = auto()
+
+
+connections: set[Connection] = set()
+
+
+def connections_in(*phases: Phase) -> list[Connection]:
+    return [connection for connection in list(connections) if connection.phase in phases]
 
 
 class Server(ThreadingHTTPServer):
-    """Accepts connections, as many as the settings allow, and ends those that take too long."""
+    """Accepts as many connections as the configuration allows, and enforces their deadlines."""
 
     request_queue_size = 512
 
     def __init__(self) -> None:
-        host: str = config.server.address
+        host = config.server.address
         if host == "::" and not socket.has_dualstack_ipv6():
-            host = "0.0.0.0"  # on this host, IPv6 is switched off
+            host = "0.0.0.0"  # IPv6 is disabled on this host
         self.address_family = socket.AF_INET6 if ":" in host else socket.AF_INET
-        self.open: dict[Any, str] = {}  # connections, and their clients
-        self.refused: deque[Any] = deque(maxlen=64)  # closed when they drop out
-        self.looked = 0.0
+        self.clients: dict[Any, str] = {}  # by the socket of each open connection
+        self.refused: deque[Any] = deque(maxlen=64)  # sockets, closed when they drop out
+        self.next_check = 0.0
         self.threads = ThreadPoolExecutor(10000, "connection")
-        super().__init__((host, config.server.port), Handler)
+        super().__init__((host, config.server.port), Connection)
 
     def server_bind(self) -> None:
-        # Each connection inherits this option. HTTPServer's own method would look up a host name.
+        # Each connection inherits this option. HTTPServer's own method would look up a hostname.
         self.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         if self.address_family == socket.AF_INET6:
             self.socket.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 0)
@@ -2681,146 +2748,159 @@ class Server(ThreadingHTTPServer):
 
     def process_request(self, request: Any, client_address: Any) -> None:
         """Handle a connection in a thread, unless its client or all together have too many."""
-        address = str(ip_of(client_address[0]))
+        address = str(parse_ip(client_address[0]))
         client = counted_as(address)
         total = config.server.max_connections
-        may_hold_all = ip_of(address).is_loopback or is_trusted(address)
-        has_share = may_hold_all or list(self.open.values()).count(client) < max(1, total // 2)
-        if has_share and (len(self.open) < total or self.make_room()):
-            self.open[request] = client
+        may_hold_all = parse_ip(address).is_loopback or is_trusted_proxy(address)
+        has_share = may_hold_all or list(self.clients.values()).count(client) < max(1, total // 2)
+        if has_share and (len(self.clients) < total or self.make_room()):
+            self.clients[request] = client
             self.threads.submit(self.process_request_thread, request, (address, 0))
             return
         access_log.add(f"{address} - - 503 0 0.0 ms: too many connections")
         metrics.add("api_connections_refused_total")
-        refusal = Problem(503, "Too many connections; try again later").answer(NOTHING_DONE)
+        refusal = ApiError(503, "Too many connections; retry later").response(NOTHING_DONE)
         with suppress(OSError):
-            if not config.tls:  # which would need a handshake first
-                request.send(head_of(refusal, close=True) + refusal.body, socket.MSG_DONTWAIT)
+            if not config.tls:  # TLS would need a handshake first
+                data = serialize_head(refusal, close=True) + refusal.body
+                request.send(data, socket.MSG_DONTWAIT)
             request.shutdown(socket.SHUT_WR)
-        self.refused.append(request)  # closing it now could discard the answer
+        self.refused.append(request)  # closing it now could discard the response
 
     def make_room(self) -> bool:
-        """End the connection that has waited longest for a request; return whether one waits."""
-        waiting = [other for other in list(handlers) if other.phase in ("opens", "waits")]
-        if waiting:
-            longest = min(waiting, key=lambda other: other.since)
-            longest.enter("closes", 1)
-            longest.shut()
-        return bool(waiting)
+        """Close the connection that has been idle longest; return whether there was one."""
+        idle = connections_in(Phase.IDLE)
+        if idle:
+            longest = min(idle, key=lambda connection: connection.since)
+            longest.enter(Phase.READING, 0)  # so that it is not chosen twice
+            longest.interrupt()
+        return bool(idle)
 
     def shutdown_request(self, request: Any) -> None:
-        self.open.pop(request, None)
+        self.clients.pop(request, None)
         super().shutdown_request(request)
 
     def service_actions(self) -> None:
-        """End phases that take too long; their threads then read the end."""
+        """Twice a second, feed systemd's watchdog and interrupt connections that are overdue."""
         now = time.monotonic()
-        if now < self.looked + 0.5:
+        if now < self.next_check:
             return
-        self.looked = now
+        self.next_check = now + 0.5
         if "WATCHDOG_USEC" in os.environ:
             notify("WATCHDOG=1")
-        for handler in list(handlers):
-            if now > handler.deadline:
-                handler.shut()
+        for connection in list(connections):
+            if now > connection.deadline:
+                connection.interrupt()
 
 
-class Handler(BaseRequestHandler):
-    """Reads the requests of a connection in time, and more strictly than http.server's parser."""
+class Connection(BaseRequestHandler):
+    """Turns the bytes of a connection into requests, more strictly than http.server's parser.
 
-    query: str
+    Its socket has no timeout, which a client could renew with every byte. Instead, each phase has
+    a deadline, after which the server interrupts the connection.
+    """
 
-    def enter(self, phase: str, seconds: float) -> None:
+    def enter(self, phase: Phase, seconds: float) -> None:
         self.since = time.monotonic()
         self.deadline = self.since + seconds
         self.phase = phase
 
-    def shut(self) -> None:
-        """End this phase from another thread: the next read or write fails."""
-        how = socket.SHUT_RDWR if self.phase == "answers" else socket.SHUT_RD
-        with suppress(OSError):  # not SSLSocket's own method, which another thread uses
-            socket.socket.shutdown(self.connection, how)
+    def interrupt(self) -> None:
+        """Make the pending read or write fail; another thread calls this."""
+        how = socket.SHUT_RDWR if self.phase is Phase.WRITING else socket.SHUT_RD
+        with suppress(OSError):  # SSLSocket's own method is not thread-safe
+            socket.socket.shutdown(self.sock, how)
 
     def handle(self) -> None:
-        self.connection = self.request
-        self.peer = self.client_address[0]
-        self.enter("opens", REQUEST_SECONDS)
-        handlers.add(self)
-        with suppress(OSError):  # the client has left, or fails the TLS handshake
+        self.sock: socket.socket = self.request
+        self.peer: str = self.client_address[0]
+        self.enter(Phase.IDLE, REQUEST_SECONDS)
+        connections.add(self)
+        with suppress(OSError):  # the client has disconnected, or failed the TLS handshake
             tls = config.tls
-            if tls and self.request.recv(1, socket.MSG_PEEK) == b"\x16":  # a handshake begins so
-                secured = tls.wrap_socket(self.request, True, do_handshake_on_connect=False)
-                self.connection = secured
+            if tls and self.sock.recv(1, socket.MSG_PEEK) == b"\x16":  # a TLS handshake record
+                secured = tls.wrap_socket(self.sock, True, do_handshake_on_connect=False)
+                self.sock = secured
                 secured.do_handshake()
-            with self.connection.makefile("rb") as self.file:
-                while self.handle_one_request():
-                    self.enter("waits", KEEP_ALIVE_SECONDS)
+            with self.sock.makefile("rb") as file:
+                while file.peek(1) and self.serve_request(file):
+                    self.enter(Phase.IDLE, KEEP_ALIVE_SECONDS)
 
     def finish(self) -> None:
-        handlers.discard(self)
-        self.connection.close()
+        connections.discard(self)
+        self.sock.close()
 
-    def handle_one_request(self) -> bool:
-        """Return whether another one may follow."""
-        self.method = self.path = "-"
-        self.client = self.peer
-        self.closes = True
-        if not self.file.peek(1):  # the client has left
-            return False
-        self.enter("reads", REQUEST_SECONDS)
+    def serve_request(self, file: BinaryIO) -> bool:
+        """Read one request and respond to it; return whether the connection stays open."""
+        self.enter(Phase.READING, REQUEST_SECONDS)
+        line = RequestLine()
         try:
-            self.read_request()
-        except Problem as problem:
-            is_change = self.method in ("POST", "DELETE")
-            self.respond(problem.answer(NOTHING_DONE if is_change else None))
-            self.enter("closes", 1)
-            self.connection.shutdown(socket.SHUT_WR)
-            # Closing with unread bytes would discard the answer.
-            while self.connection.recv(65536) and time.monotonic() < self.since + 1:
-                pass
+            lines = read_lines(file) or read_lines(file)  # an empty line may come first
+            line = parse_request_line(lines[0] if lines else b"")
+            request = self.read_request(file, line, parse_headers(lines[1:]))
+        except ApiError as error:
+            response = error.response(NOTHING_DONE if line.method in CHANGE_METHODS else None)
+            self.send(line, self.peer, response, seconds=0, close=True)
+            self.drain()
             return False
-        self.enter("works", math.inf)
-        self.respond(answer(self))
-        return not self.closes
+        self.enter(Phase.HANDLING, math.inf)
+        response = handle_request(request)
+        options = request.headers.get("connection", "").lower()
+        close = "close" in options or (line.is_http_1_0 and "keep-alive" not in options)
+        close = close or stopping.is_set()
+        self.send(line, request.client, response, time.monotonic() - self.since, close)
+        return not close
 
-    def read_request(self) -> None:
-        lines = read_lines(self.file) or read_lines(self.file)  # an empty line may come first
-        first = FIRST_LINE.fullmatch(lines[0] if lines else b"")
-        if not first:
-            raise Problem(400, "Bad request line: expected METHOD /path HTTP/1.1")
-        self.method = first[1].decode()
-        modern = first[3] != b"0"
-        path, _, self.query = first[2].decode().partition("?")
-        # A base URL that ends with a slash makes two.
-        once = path if path in ENDPOINTS else re.sub("//+", "/", path)
-        self.path = once if once in ENDPOINTS else path
-        self.headers = read_headers(lines[1:])
-        if modern and ("host" not in self.headers or "," in self.headers["host"]):
-            raise Problem(400, "HTTP/1.1 needs one Host header")
-        if modern and self.headers.get("expect", "").lower() == "100-continue":
-            self.connection.sendall(b"HTTP/1.1 100 Continue\r\n\r\n")
-        self.body = read_body(self.file, self.headers, modern)
-        options = self.headers.get("connection", "").lower()
-        self.closes = "close" in options or not (modern or "keep-alive" in options)
-        self.client, self.limited = client_of(self.headers, self.peer)
-        self.exposed = False  # in the clear from another host, though there is TLS
-        if config.tls and self.connection is self.request:
-            own = self.peer == str(ip_of(self.connection.getsockname()[0]))  # this host
-            self.exposed = not (own or ip_of(self.peer).is_loopback or is_trusted(self.peer))
+    def read_request(self, file: BinaryIO, line: RequestLine, headers: Headers) -> Request:
+        if not line.is_http_1_0:
+            if "host" not in headers or "," in headers["host"]:
+                raise ApiError(400, "HTTP/1.1 requires exactly one Host header")
+            if headers.get("expect", "").lower() == "100-continue":
+                self.sock.sendall(b"HTTP/1.1 100 Continue\r\n\r\n")
+        body = read_body(file, headers, line.is_http_1_0)
+        client, is_rate_limited = client_of(headers, self.peer)
+        return Request(
+            line.method,
+            line.path,
+            line.query,
+            headers,
+            body,
+            client,
+            is_rate_limited,
+            self.is_exposed(),
+            partial(has_disconnected, self.sock),
+        )
 
-    def respond(self, answer: Answer) -> None:
-        took = time.monotonic() - self.since if self.phase == "works" else 0
-        method = self.method if self.method in METHODS else "other"
-        path = self.path if self.path in ENDPOINTS else "unknown"
+    def is_exposed(self) -> bool:
+        if not config.tls or isinstance(self.sock, ssl.SSLSocket):
+            return False
+        peer = parse_ip(self.peer)
+        is_this_host = peer.is_loopback or peer == parse_ip(self.sock.getsockname()[0])
+        return not is_this_host and not is_trusted_proxy(self.peer)
+
+    def send(
+        self, line: RequestLine, client: str, response: Response, seconds: float, close: bool
+    ) -> None:
+        """Count, log and send a response that took so many seconds to produce."""
+        method = line.method if line.method in METHODS else "other"
+        path = line.path if line.path in ENDPOINTS else "unknown"
         labels = f'method="{method}",endpoint="{path}"'
-        metrics.add(f'api_requests_total{{{labels},status="{answer.status}"}}')
-        metrics.observe(f"api_request_duration_seconds{{{labels}}}", took)
-        body = b"" if self.method == "HEAD" else answer.body
-        line = f"{self.client} {self.method} {self.path[:200]} {answer.status} {len(body)}"
-        access_log.add(f"{line} {took * 1000:.1f} ms")
-        self.closes |= stopping.is_set()
-        self.enter("answers", RESPONSE_SECONDS)
-        self.connection.sendall(head_of(answer, self.closes) + body)
+        metrics.add(f'api_requests_total{{{labels},status="{response.status}"}}')
+        metrics.observe(f"api_request_duration_seconds{{{labels}}}", seconds)
+        body = b"" if line.method == "HEAD" else response.body
+        access_log.add(
+            f"{client} {line.method} {line.path[:200]} {response.status} {len(body)}"
+            f" {seconds * 1000:.1f} ms"
+        )
+        self.enter(Phase.WRITING, RESPONSE_SECONDS)
+        self.sock.sendall(serialize_head(response, close) + body)
+
+    def drain(self) -> None:
+        """Read on for a second: closing a socket with unread bytes would discard the response."""
+        self.enter(Phase.READING, 1)
+        self.sock.shutdown(socket.SHUT_WR)
+        while self.sock.recv(65536) and time.monotonic() < self.deadline:
+            pass
 
 
 # Configuration
@@ -3205,7 +3285,7 @@ def in_background(task: Callable[..., Any], *arguments: Any) -> None:
     try:
         threading.Thread(target=task, args=arguments, daemon=True).start()
     except RuntimeError:
-        raise Problem(503, "The host allows no more threads") from None
+        raise ApiError(503, "The host allows no more threads") from None
 
 
 def notify(state: str) -> None:
@@ -3225,7 +3305,9 @@ def reload(path: str) -> None:
         apply_config(read_config(path))
         log.info("reloaded %s; server.host and server.port need a restart", path)
     except Exception as error:
-        log.error("not reloaded: %s", error, exc_info=not isinstance(error, (ConfigError, Problem)))
+        log.error(
+            "not reloaded: %s", error, exc_info=not isinstance(error, (ConfigError, ApiError))
+        )
     notify("READY=1")
 
 
@@ -3236,7 +3318,7 @@ def renew_certificate() -> None:
         old = config
         try:
             tls = load_tls(old.server)
-        except (ValueError, Problem) as error:
+        except (ValueError, ApiError) as error:
             log.error("the old certificate stays in use: the new one and its key %s", error)
             continue
         if config is old:  # otherwise a reload has just read it
@@ -3273,15 +3355,14 @@ def serve(path: str) -> int:
     log.info("stopping on %s", signal.Signals(number).name)
     server.shutdown()
     server.server_close()
-    for handler in list(handlers):
-        if handler.phase in ("opens", "waits"):  # for a request
-            handler.shut()
+    for connection in connections_in(Phase.IDLE):
+        connection.interrupt()
     finish_changes()
     log.info("stopped")
     latest = time.monotonic() + 5
     while time.monotonic() < latest and (
         any(file.lines.unfinished_tasks for file in logs)
-        or any(handler.phase in ("works", "answers") for handler in list(handlers))
+        or connections_in(Phase.HANDLING, Phase.WRITING)
     ):
         time.sleep(0.02)
     os._exit(0)  # a normal exit would wait for threads that hang
@@ -3319,10 +3400,10 @@ def main() -> int:
     arguments = parser.parse_args()
     try:
         apply_config(read_config(arguments.config))
-    except (ConfigError, Problem) as error:
+    except (ConfigError, ApiError) as error:
         print(error, file=sys.stderr, flush=True)
         # Before /etc/pve is mounted, a certificate there is missing; then systemd tries again.
-        early = isinstance(error, Problem) or (glob("/etc/pve") and not glob("/etc/pve/*"))
+        early = isinstance(error, ApiError) or (glob("/etc/pve") and not glob("/etc/pve/*"))
         os._exit(1 if early else os.EX_CONFIG)  # 78: systemd does not try again
     if arguments.check_config:
         print(f"{arguments.config}: ok")
