@@ -59,9 +59,10 @@ from enum import Enum, auto
 from functools import cached_property, lru_cache, partial, wraps
 from glob import glob
 from http.server import ThreadingHTTPServer
+from itertools import accumulate
 from queue import Empty, Full, Queue, SimpleQueue
 from socketserver import BaseRequestHandler, TCPServer
-from typing import Any, BinaryIO, NamedTuple, TypeVar, Union
+from typing import Any, BinaryIO, NamedTuple, TypeVar, Union, overload
 from urllib.parse import parse_qsl, unquote
 
 VERSION = "1.3.0"
@@ -97,12 +98,12 @@ RESPONSE_SECONDS = 30  # for the client to receive a response
 
 MIB = 1 << 20
 GIB = 1 << 30
+PERCENT = 0.01
 T = TypeVar("T")
 JSON = dict[str, Any]  # a JSON object
 Row = JSON
 IPAddress = Union[ipaddress.IPv4Address, ipaddress.IPv6Address]
 Headers = dict[str, str]  # those of a request have lowercase names
-Texts = dict[str, str]
 Containers = dict[int, "Container"]  # by id
 
 # What the daemon knows while it runs
@@ -117,8 +118,8 @@ STARTED = time.time()
 
 
 @lru_cache(maxsize=64)
-def utc(second: float | None, form: str = "%Y-%m-%dT%H:%M:%SZ") -> str | None:
-    return time.strftime(form, time.gmtime(second)) if second else None
+def utc(second: float, form: str = "%Y-%m-%dT%H:%M:%SZ") -> str:
+    return time.strftime(form, time.gmtime(second))
 
 
 class Response(NamedTuple):
@@ -203,7 +204,7 @@ def endpoint(method: str, path: str, success: str = "", **more: Any) -> Callable
 @endpoint("POST", "/scale/cores", "CPU cores set to {cores} for VM {vm_id}", scales="cpu")
 def set_cores(change: Change, vm_id: int, cores: int) -> None:
     """Set a container's number of CPU cores."""
-    limits = {"cpulimit": change.ct.cpulimit, "its node has no more": cpus_of(change.node)}
+    limits = {"cpulimit": change.ct.conf.cpulimit, "its node has no more": cpus_of(change.node)}
     change.pct("set", cores=cores)
     for name, limit in limits.items():
         if limit and limit < cores:
@@ -214,32 +215,32 @@ def set_cores(change: Change, vm_id: int, cores: int) -> None:
 @endpoint("POST", "/scale/ram", "Memory set to {memory} MB for VM {vm_id}", scales="ram")
 def set_memory(change: Change, vm_id: int, memory: int, swap: int | None = None) -> None:
     """Set a container's memory, and its swap if given, in MB."""
-    refuse_to_kill(change.ct, memory * MIB, change.ct.swap if swap is None else swap * MIB)
+    refuse_to_kill(change.ct, memory * MIB, change.ct.conf.swap if swap is None else swap * MIB)
     change.pct("set", memory=memory, swap=swap)
     warn_of_raw_lines(change, "memory.max")
 
 
 def warn_of_raw_lines(change: Change, name: str) -> None:
     """Warn of a line for LXC itself, which wins over Proxmox's setting."""
-    for key, value in change.ct.values.items():
+    for key, value in change.ct.conf.raw_lines:
         if re.fullmatch(rf"lxc\.cgroup2?\.{name}", key):
             change.warn(f"VM {change.vm_id} has a line that wins over this: {key}: {value}")
 
 
 def refuse_to_kill(ct: Container, memory: int, swap: int) -> None:
     """Refuse less memory or swap than a container uses: the kernel would kill its processes."""
-    if not ct.runs or (memory >= ct.memory and swap >= ct.swap):
+    if not ct.runs or (memory >= ct.conf.memory and swap >= ct.conf.swap):
         return
     files = [f"{cgroup(ct.vm_id)}/memory.{name}" for name in ("current", "stat", "swap.current")]
     current, stat, swapped, host = fetch_files(ct.node, [*files, MEMINFO])
     if not current or not stat:
         raise ApiError(409, f"The memory that VM {ct.vm_id} uses cannot be read")
-    sizes = figures(stat)
+    sizes = parse_counters(stat)
     # The kernel first gives back its cache of files (which a tmpfs is not) and of their names.
     used = int(current) - sizes["file"] + sizes["shmem"] - sizes["slab_reclaimable"]
     swapped_out = int(swapped or 0)
     # Of its new swap, it can use what it has there already, and what is free on the host.
-    usable = min(swap, swapped_out + figures(host)["SwapFree"] * 1024)
+    usable = min(swap, swapped_out + parse_counters(host)["SwapFree"] * 1024)
     if used + swapped_out > memory + usable:
         uses = f"VM {ct.vm_id} uses {used // MIB} MB, and {swapped_out // MIB} MB are swapped out"
         limits = f"{memory // MIB} MB of memory and {usable // MIB} MB of swap"
@@ -256,7 +257,7 @@ def grow_disk(
     change: Change, vm_id: int, disk_size: int, disk: str = "rootfs", current_size: float = 0
 ) -> None:
     """Grow a container's disk by so many GB."""
-    before = change.ct.size(disk)
+    before = change.ct.conf.size(disk)
     if not before:
         raise ApiError(409, f"VM {vm_id} has no {disk} with a size of its own")
     now = in_unit(before, GIB)
@@ -271,7 +272,7 @@ def grow_disk(
     if any(map(NOT_GROWN.search, step.lines)):
         error = f"The file system on {disk} of VM {vm_id} did not follow its volume"
         raise ApiError(500, error, details=step.printed)
-    if (change.fetch_now()[vm_id].size(disk) or 0) < wanted:
+    if (change.fetch_now()[vm_id].conf.size(disk) or 0) < wanted:
         raise explain(step, f"The {disk} of VM {vm_id} has not grown")
 
 
@@ -333,11 +334,11 @@ def clone(
 ) -> None:
     """Clone a container, running or not, and start the clone."""
     source = change.ct
-    if ip and "net0" not in source.values:
+    if ip and "net0" not in source.conf.networks:
         raise ApiError(409, f"VM {vm_id} has no net0 that could get an address")
     if source.runs and full is False:
         raise ApiError(409, f"VM {vm_id} runs, so only a full clone is possible")
-    needs = space_for(source, storage) if full or not source.is_set("template") else {}
+    needs = space_for(source, storage) if full or not source.conf.flag("template") else {}
     if too_small := fetch_full_pools(source.node, needs):
         raise ApiError(409, f"VM {vm_id} does not fit on storage '{too_small[0]}'")
     with snapshot_if_running(change) as snapshot:
@@ -354,7 +355,7 @@ def clone(
     if is_full or "/etc not present in CT" in step.printed:
         error = f"The clone {new_vm_id} is broken: its storage has filled up"
         raise ApiError(500, error, details=step.printed)
-    if source.is_set("protection"):
+    if source.conf.flag("protection"):
         change.warn(f"VM {new_vm_id} is protected like its source: it cannot be deleted")
     if ip:
         set_address(change, new_vm_id, ip, gateway)
@@ -367,15 +368,13 @@ def clone(
 
 def space_for(ct: Container, storage: str | None) -> dict[str, int]:
     """Return the storages to which a copy's disks go, and how many bytes each needs at least."""
-    report = reports().get(("vm", str(ct.vm_id)), {})
-    needs: dict[str, int] = {}
-    for disk, value in ct.values.items():
-        volume = re.match(r"(volume=)?([A-Za-z][\w.-]*):", value)
-        if volume and re.fullmatch("rootfs|mp[0-9]+", disk):
-            pool = storage or volume[2]
-            # What is used of the other disks is not known.
-            use = report.get("disk_used") if disk == "rootfs" else 0
-            needs[pool] = needs.get(pool, 0) + (use or 0)
+    report = reports().containers.get(ct.vm_id)
+    needs: dict[str, int] = defaultdict(int)
+    for name, disk in ct.conf.disks.items():
+        if disk.storage:
+            # Proxmox reports the usage of the root disk only.
+            used = report.usage.disk_used if report and name == "rootfs" else None
+            needs[storage or disk.storage] += used or 0
     return needs
 
 
@@ -400,8 +399,7 @@ def snapshot_if_running(change: Change) -> Iterator[str | None]:
 
 def set_address(change: Change, vm_id: int, ip: str, gateway: str) -> None:
     """Change only the addresses in net0; without hwaddr, pct would make a new one."""
-    net0 = change.fetch_now()[vm_id].values["net0"]
-    options = dict(part.split("=", 1) for part in net0.split(","))
+    options = dict(change.fetch_now()[vm_id].conf.networks["net0"])
     kind, other = ("6", "") if ":" in ip else ("", "6")
     if "/" in options.get(f"ip{other}", ""):  # a static address belongs to the source
         options[f"ip{other}"] = options[f"gw{other}"] = ""
@@ -417,7 +415,7 @@ def set_address(change: Change, vm_id: int, ip: str, gateway: str) -> None:
 def address_in_use(change: Change, vm_id: int) -> bool:
     """Return whether another running container has a static address of this one, and warn."""
     addresses = change.fetch_now()[vm_id].static_addresses()
-    for other in configurations(managed_nodes()):
+    for other in containers_on(managed_nodes()):
         shared = addresses & other.static_addresses()
         if not shared or other.vm_id == vm_id:
             continue
@@ -459,7 +457,7 @@ def shut_down_container(change: Change, vm_id: int, timeout: int = 60) -> None:
 @endpoint("POST", "/power/reboot", "Rebooted VM {vm_id}")
 def reboot_container(change: Change, vm_id: int, timeout: int = 60) -> None:
     """Let a container shut down, or kill it after the timeout, and start it."""
-    change.ct.refuse_if_locked()  # pct would stop it, and then could not start it
+    change.ct.refuse_if_locked("mounted")  # pct would stop it, and then could not start it
     step = change.pct("reboot", timeout=timeout)
     change.wait_until(vm_id, True, step)
 
@@ -609,7 +607,7 @@ class Change:
         """Return what a person has to do about what this change left."""
         lines = []
         for vm_id, ct in now.items():
-            if ct.lock and ct.lock != self.before[vm_id].lock:
+            if ct.conf.lock and ct.conf.lock != self.before[vm_id].conf.lock:
                 lines.append(f"pct unlock {vm_id}, then repeat what was cut off")
         commands = [step.argv[1] for step in self.steps]
         if self.operation.route.is_heavy and "crm-command" in commands and "set" not in commands:
@@ -631,14 +629,16 @@ HA_MOVES = ("freeze", "migrate", "relocate", "request_start_balance", "fence", "
 def stopped_by_ha(change: Change) -> Iterator[None]:
     """Let Proxmox HA stop a container: it would start it in the middle of a rollback."""
     ha = ha_state(change.vm_id)
-    must_stop = ha and (change.ct.runs or "started" in ha)  # or HA is about to start it
+    must_stop = ha and (
+        change.ct.runs or "started" in (ha.wanted, ha.state)
+    )  # or HA is about to start it
     try:
         if must_stop:
-            change.ct.refuse_if_locked("")  # as pct would, when HA has stopped it
+            change.ct.refuse_if_locked()  # as pct would, when HA has stopped it
             change.ask_ha_and_wait(change.vm_id, runs=False)
         yield
     finally:
-        if must_stop and change.steps and not change.fetch_now()[change.vm_id].lock:
+        if must_stop and change.steps and not change.fetch_now()[change.vm_id].conf.lock:
             change.ask_ha_and_wait(change.vm_id, runs=True)
 
 
@@ -712,7 +712,7 @@ class Operation:
             self.wait_for_turn()
             check_allowed(self.values)  # they may have changed
             change.node = find(self.vm_id).node
-            if not cluster()[1] and (self.route.needs_quorum or ha_state(self.vm_id)):
+            if not cluster().is_quorate and (self.route.needs_quorum or ha_state(self.vm_id)):
                 raise ApiError(503, "Without a quorum, one can only stop a container without HA")
             if "new_vm_id" in self.route.parameters:
                 self.take_new_id()
@@ -791,7 +791,8 @@ class Operation:
 
     def end(self, problem: ApiError | None, outcome: str) -> None:
         """Record how it ended, and wake those who wait for that."""
-        count_scaling(self.route, self.vm_id, problem)
+        if self.route.scales:
+            count_scaling(self.route.scales, self.vm_id, problem.status if problem else 200)
         with turns:
             if problem:  # a traceback would keep all that was in use
                 problem.__traceback__ = problem.__context__ = None
@@ -995,7 +996,7 @@ NO_LOGIN = re.compile(r"(?m)^ssh: |^Host key verif|Permission denied \(|banner e
 def run_on(node: Node, argv: list[str], reads: bool = False) -> Step:
     """Run a command on a node, and return how it ended.
 
-    One that only `reads` is killed if it takes too long. No other is ever killed. ApiError 503 means
+    One that only `reads` is killed if it takes too long. No other is ever killed. 503 means
     that it was not started, or only reads, 504 that its result is unknown.
     """
     label = " ".join(argv[:2] if argv[0] == "pct" else argv[:1])
@@ -1008,13 +1009,13 @@ def run_on(node: Node, argv: list[str], reads: bool = False) -> Step:
         if not node.local and step.exit == 255:
             if any(map(NO_LOGIN.search, step.err)):
                 raise ApiError(503, f"No SSH to node '{node.name}'", details=step.printed)
-            raise ApiError(504, f"The connection broke; {' '.join(argv[:3])} may go on{where}")
+            raise ApiError(504, f"Connection lost; {' '.join(argv[:3])} may go on{where}")
         if not node.local and step.exit and step.exit > 128:
             step.exit = 128 - step.exit  # a signal ended it there
         ended = "failed" if step.exit else "ok"
         took = time.monotonic() - started
         log.info("ran %s%s: exit %d in %.3f s", shlex.join(argv), where, step.exit, took)
-        metrics.observe(f'api_command_duration_seconds{{command="{label}"}}', took)
+        metrics.observe(Metric.COMMAND_DURATION, took, command=label)
         return step
     except ApiError as problem:
         ended = "not_started" if problem.status == 503 else ended
@@ -1023,7 +1024,7 @@ def run_on(node: Node, argv: list[str], reads: bool = False) -> Step:
             raise ApiError(503, f"{problem.error}{where}", **problem.fields) from None
         raise
     finally:
-        metrics.add(f'api_commands_total{{command="{label}",result="{ended}"}}')
+        metrics.count(Metric.COMMANDS, command=label, result=ended)
 
 
 hung: list[subprocess.Popen[bytes]] = []  # killed, but blocked in the kernel
@@ -1089,7 +1090,7 @@ def fetch_files(node: Node, paths: list[str]) -> list[str | None]:
         check, *texts = read_texts([members, *paths])
     else:
         step = run_on(node, ["grep", "-aH", "", members, *paths], reads=True)
-        lines: Texts = defaultdict(str)
+        lines: dict[str, str] = defaultdict(str)
         for path, _, line in (line.partition(":") for line in step.out):
             lines[path] += line + "\n"
         check, *texts = (lines.get(path) for path in (members, *paths))
@@ -1104,10 +1105,10 @@ def fetch_containers(node: Node, vm_ids: list[int]) -> Containers:
     for vm_id in vm_ids:
         path = pve_path(f"nodes/{node.name}/lxc/{vm_id}.conf")
         for _ in attempts(2):
-            text, *counts = fetch_files(node, [path, *pid_counts(vm_id)])
-            if text or guests().get(vm_id) != (node.name, "lxc"):
+            text, *counts = fetch_files(node, [path, *pid_count_files(vm_id)])
+            if text or guests().get(vm_id) != Guest(node.name, "lxc"):
                 break
-        containers[vm_id] = Container(vm_id, node, text, processes(counts) > 0)
+        containers[vm_id] = Container(vm_id, node, text, pid_count(counts) > 0)
     return containers
 
 
@@ -1117,10 +1118,8 @@ def fetch_full_pools(node: Node, needs: dict[str, int]) -> list[str]:
     Only these can fill up unnoticed: other storages refuse what does not fit.
     """
     full = []
-    blocks = re.findall(r"(?m)^lvmthin:\s*(\S+)((?:\n[ \t]+.*)*)", read_pve("storage.cfg") or "")
-    for storage, lines in blocks:
+    for storage, names in storages_of_type("lvmthin").items():
         if storage in needs:
-            names = dict(re.findall(r"(vgname|thinpool)\s+(\S+)", lines))
             pool = f"{names.get('vgname')}/{names.get('thinpool')}"
             command = f"lvs --noheadings --nosuffix --units=b -o lv_size,data_percent {pool}"
             step = run_on(node, command.split(), reads=True)
@@ -1182,53 +1181,102 @@ def show_node(node_name: str) -> Response:
 
 @endpoint("GET", "/resource/vm/list", result="data:[Container]")
 def list_containers() -> Response:
-    """List all containers, in a cluster those of all nodes, with what they use."""
-    containers = observed(configurations(managed_nodes()), closely=False)
-    return success(f"Found {len(containers)} containers", [status_of(ct) for ct in containers])
+    """List the containers of all nodes, with their usage."""
+    observations = observe(containers_on(managed_nodes()), read_cgroups=False)
+    rows = [status_of(observation) for observation in observations]
+    return success(f"Found {len(rows)} containers", rows)
 
 
 @endpoint("GET", "/resource/vm/status", result="data:ContainerStatus")
 def show_status(vm_id: int) -> Response:
-    """Show a container's state and what it uses."""
-    (ct,) = observed([find(vm_id)])
-    return success(f"Retrieved status for VM {vm_id}", status_of(ct))
+    """Show a container's state, usage and IP addresses."""
+    (observation,) = observe([find(vm_id)])
+    return success(f"Retrieved status for VM {vm_id}", status_of(observation))
+
+
+def status_of(observation: Observation) -> Row:
+    ct, runs, conf = observation.ct, observation.runs, observation.ct.conf
+    usage = Usage._make([0] * len(Usage._fields)) if runs is False else observation.usage
+    uptime = usage.uptime
+    addresses: list[str] | None = [] if runs is False else None
+    if runs and ct.node.local and (pid := init_of(ct.vm_id)):
+        addresses = addresses_of(pid, conf.network_options("name"))
+        uptime = uptime_of(pid)
+    cpus = conf.cores or conf.cpulimit or usage.cpus or cpus_of(ct.node)
+    share = usage.cpu_share
+    if share and conf.cores and conf.cpulimit and conf.cpulimit < conf.cores:
+        share *= conf.cores / conf.cpulimit  # Proxmox reports a share of the cores
+    pressure = Row(cpu=usage.cpu_pressure, memory=usage.memory_pressure, io=usage.io_pressure)
+    return Row(
+        vm_id=ct.vm_id,
+        lxc_id=ct.vm_id,
+        node=ct.node.name,
+        name=ct.name,
+        status=None if runs is None else "running" if runs else "stopped",
+        lock=conf.lock,
+        template=conf.flag("template"),
+        onboot=conf.flag("onboot"),
+        tags=conf.tags,
+        cores=conf.cores,
+        cpu=in_unit(cpus, 1),
+        cpu_usage=in_unit(share, PERCENT),
+        memory=conf.memory // MIB,
+        memory_used=in_unit(usage.memory_used, MIB),
+        memory_shared=in_unit(usage.memory_shared, MIB),
+        swap=conf.swap // MIB,
+        swap_used=in_unit(usage.swap_used, MIB),
+        pressure=pressure if runs and None not in pressure.values() else None,
+        disk=in_unit(conf.size("rootfs") or usage.disk_size or None, GIB),
+        disk_used=in_unit(usage.disk_used, GIB) if runs else None,
+        uptime=uptime,
+        network_in=usage.network_in,
+        network_out=usage.network_out,
+        disk_read=usage.disk_read,
+        disk_write=usage.disk_write,
+        addresses=addresses,
+        last_backup=utc(observation.last_backup) if observation.last_backup else None,
+    )
+
+
+@overload
+def in_unit(value: float, unit: float) -> float: ...
+@overload
+def in_unit(value: None, unit: float) -> None: ...
+def in_unit(value: float | None, unit: float) -> float | None:
+    """Convert bytes to MIB or GIB, or a share to PERCENT, with at most two decimals."""
+    if value is None:
+        return None
+    rounded = round(value / unit, 2)
+    return int(rounded) if rounded.is_integer() else rounded
 
 
 @endpoint("GET", "/resource/vm/config", result="data:ContainerConfig")
 def show_config(vm_id: int) -> Response:
-    """Show what a container is allotted, and the limits for scaling it."""
+    """Show a container's allocated resources, and the limits for scaling it."""
     ct = find(vm_id)
-    soon = ct.after_restart()
-    size = in_unit(ct.size("rootfs"), GIB)  # no pending size
-    installed = figures(read_text(MEMINFO))["MemTotal"] * 1024
-    if not ct.node.local:
-        installed = reports().get(("node", ct.node.name), {}).get("memory") or 1 << 60
-    cores = config.containers.max_cores
-    mountpoints = []
-    for disk, text in ct.values.items():
-        if re.fullmatch("mp[0-9]+", disk):
-            point = Row(
-                disk=disk,
-                path=option(text, "mp"),
-                size_gb=in_unit(ct.size(disk), GIB),
-                volume=text.split(",")[0].removeprefix("volume="),
-            )
-            mountpoints.append(point)
-    memory = min(config.containers.max_memory_mb, installed // MIB)
+    pending = ct.conf_after_restart()
+    size = in_unit(ct.conf.size("rootfs"), GIB)
+    max_cores, max_memory = config.containers.max_cores, config.containers.max_memory_mb * MIB
+    max_cores = min(max_cores, cpus_of(ct.node) or max_cores)
+    max_memory = min(max_memory, memory_of(ct.node) or max_memory)
     row = Row(
         vm_id=vm_id,
         lxc_id=vm_id,
-        cores=soon.cores,
-        memory_mb=soon.memory // MIB,
-        swap_mb=soon.swap // MIB,
+        cores=pending.cores,
+        memory_mb=pending.memory // MIB,
+        swap_mb=pending.swap // MIB,
         disk_gb=size,
-        hostname=soon.values.get("hostname"),
+        hostname=pending.values.get("hostname"),
         limits={
-            "cores": {"min": 1, "max": min(cores, cpus_of(ct.node) or cores)},
-            "memory_mb": {"min": 64, "max": memory},
+            "cores": {"min": 1, "max": max_cores},
+            "memory_mb": {"min": 64, "max": max_memory // MIB},
             "disk_gb": {"min": size},
         },
-        mountpoints=mountpoints,
+        mountpoints=[
+            Row(disk=name, path=disk.path, size_gb=in_unit(disk.size, GIB), volume=disk.volume)
+            for name, disk in ct.conf.disks.items()
+            if name != "rootfs"
+        ],
     )
     return success(f"Successfully retrieved configuration for VM {vm_id}", row)
 
@@ -1237,13 +1285,14 @@ def show_config(vm_id: int) -> Response:
 def list_snapshots(vm_id: int) -> Response:
     """List a container's snapshots, oldest first."""
     rows = []
-    for name, values in find(vm_id).snapshots().items():
+    for name, snapshot in find(vm_id).snapshots().items():
+        taken = to_int(snapshot.values.get("snaptime"))
         row = Row(
             name=name,
-            timestamp=utc(to_int(values.get("snaptime"))),
-            description=values.get("description"),
-            parent=values.get("parent"),
-            state=values.get("snapstate"),  # of an incomplete one
+            timestamp=utc(taken) if taken else None,
+            description=snapshot.values.get("description"),
+            parent=snapshot.values.get("parent"),
+            state=snapshot.values.get("snapstate"),  # only an incomplete snapshot has one
         )
         rows.append(row)
     rows.sort(key=lambda row: (row["timestamp"] or "", row["name"]))
@@ -1253,13 +1302,44 @@ def list_snapshots(vm_id: int) -> Response:
 @endpoint("GET", "/resource/cluster/status", result="data:ClusterStatus")
 def show_cluster() -> Response:
     """Show the cluster's nodes and quorum."""
-    name, quorate, nodes = cluster()
-    rows = [node._asdict() for node in sorted(nodes)]
-    if name is None and quorate:  # the address of a single host must be in /etc/hosts
-        line = rf"(?m)^\s*([\w.:]+)\s(?:[^#\n]*\s)?{re.escape(nodes[0].name)}(?!\S)"
+    state = cluster()
+    nodes = [
+        Row(name=node.name, local=node.local, online=node.online, address=node.address)
+        for node in sorted(state.nodes)
+    ]
+    if state.name is None and state.is_quorate:  # a single host has its address in /etc/hosts
+        line = rf"(?m)^\s*([\w.:]+)\s(?:[^#\n]*\s)?{re.escape(nodes[0]['name'])}(?!\S)"
         found = re.search(line, read_text("/etc/hosts") or "")
-        rows[0]["address"] = found and found[1]
-    return success("Retrieved cluster status", Row(cluster=name, quorate=quorate, nodes=rows))
+        nodes[0]["address"] = found[1] if found else None
+    row = Row(cluster=state.name, quorate=state.is_quorate, nodes=nodes)
+    return success("Retrieved cluster status", row)
+
+
+def node_status(node: Node, *texts: str | None) -> Row:
+    """Return a node's status from the files that `show_node` fetches."""
+    meminfo, load, uptime, stat, module = (text or "" for text in texts)
+    kilobytes = parse_counters(meminfo)
+    used = kilobytes["MemTotal"] - kilobytes["MemAvailable"]
+    report = report_of(node)
+    if node.local:
+        disk = shutil.disk_usage("/")
+        report = report._replace(disk_size=disk.total, disk_used=disk.used)
+    version = re.search(r"version \{\s+return '(.+)'", module)
+    return Row(
+        node=node.name,
+        cpu_usage=in_unit(report.cpu_share, PERCENT),
+        cpu_count=stat.count("\ncpu"),
+        load_average=[float(figure) for figure in load.split()[:3]],
+        memory_usage=in_unit(used / kilobytes["MemTotal"], PERCENT),
+        memory_total=in_unit(kilobytes["MemTotal"], 1024),
+        memory_used=in_unit(used, 1024),
+        swap_total=in_unit(kilobytes["SwapTotal"], 1024),
+        swap_used=in_unit(kilobytes["SwapTotal"] - kilobytes["SwapFree"], 1024),
+        disk_total=in_unit(report.disk_size, GIB),
+        disk_used=in_unit(report.disk_used, GIB),
+        uptime=int(float(uptime.split()[0])),
+        version=version[1] if version else None,
+    )
 
 
 @endpoint("GET", "/operations", result="data:[Operation]")
@@ -1281,7 +1361,7 @@ def row_of(operation: Operation) -> Row:
             state = "failed" if problem else "done"
             outcome = operation.outcome or None
         requested, began, ended = (
-            utc(moment and operation.epoch + moment)
+            utc(operation.epoch + moment) if moment else None
             for moment in (operation.requested, operation.began, operation.ended)
         )
         return Row(
@@ -1306,10 +1386,10 @@ scraping = threading.Lock()
 
 @endpoint("GET", "/metrics", result="text")
 def show_metrics() -> Response:
-    """Show metrics for Prometheus."""
-    nodes = cluster()[2][:1]  # if this hangs, nobody waits for the lock
-    with scraping:  # they are not counted by the rate limit
-        text = metrics.render({**container_series(nodes), **own_series()})
+    """Export Prometheus metrics of the daemon and of this node's containers."""
+    this_node = cluster().nodes[0]  # if /etc/pve hangs, this fails before it takes the lock
+    with scraping:  # one at a time, because the rate limit does not apply
+        text = render_container_metrics(observe(containers_on([this_node]))) + render_own_metrics()
     return Response(200, text.encode(), {}, "text/plain; version=0.0.4; charset=utf-8")
 
 
@@ -1347,7 +1427,256 @@ def show_page() -> Response:
     return Response(200, text.encode(), {}, "text/html; charset=utf-8")
 
 
-# The host: which containers there are, on which node, and what they use
+# Proxmox's file formats
+
+
+class Disk(NamedTuple):
+    volume: str  # STORAGE:NAME, or the host's path for a bind mount
+    size: int | None  # None if it has no size of its own
+    path: str | None  # inside the container
+
+    @property
+    def storage(self) -> str | None:
+        return None if self.volume.startswith("/") else self.volume.partition(":")[0]
+
+
+class Section(NamedTuple):
+    """A container's own settings, or those of one of its snapshots. Sizes are in bytes."""
+
+    values: dict[str, str]  # every `key: value` line
+    raw_lines: list[tuple[str, str]]  # the `lxc.…` lines, whose keys may repeat
+    lock: str | None
+    cores: int | None  # None means no limit
+    cpulimit: float | None
+    memory: int
+    swap: int
+    tags: list[str]
+    disks: dict[str, Disk]  # rootfs, mp0, mp1, …
+    networks: dict[str, dict[str, str]]  # the options of net0, net1, …
+
+    def flag(self, key: str) -> bool:
+        return BOOLEANS.get(self.values.get(key, "").lower(), False)
+
+    def size(self, disk: str) -> int | None:
+        return self.disks[disk].size if disk in self.disks else None
+
+    def network_options(self, name: str) -> list[str]:
+        return [options[name] for options in self.networks.values() if name in options]
+
+
+SECTION_HEADER = re.compile(r"(?m)^\[([\w:-]+)\][^\S\n]*$")
+RAW_LINE = re.compile(r"(lxc\.[a-z0-9_.-]+)(?::|\s*=)(.*)")
+SETTING_LINE = re.compile(r"([a-z][a-z_]*[0-9]*):\s*(\S.*)")
+
+
+def split_sections(text: str) -> dict[str, str]:
+    """Split /etc/pve/lxc/ID.conf by its [headers]; the container's own settings are under ""."""
+    own, *parts = SECTION_HEADER.split(text)
+    return {"": own, **dict(zip(parts[::2], parts[1::2]))}
+
+
+def parse_section(text: str) -> Section:
+    """Parse a section of /etc/pve/lxc/ID.conf, like parse_pct_config in PVE::LXC::Config."""
+    values: dict[str, str] = {}
+    raw_lines = []
+    comments = []
+    for line in text.split("\n"):
+        if line.startswith("#"):
+            comments.append(unquote(line[1:]))
+        elif found := RAW_LINE.fullmatch(line):
+            raw_lines.append((found[1], found[2].strip()))
+        elif found := SETTING_LINE.fullmatch(line):
+            values[found[1]] = found[2].strip()
+    if comments:
+        values["description"] = "\n".join(comments)
+    for key in re.findall(r"\w+", values.pop("delete", "")):  # from [pve:pending]
+        values.pop(key, None)
+
+    disks, networks = {}, {}
+    for key, value in values.items():
+        if re.fullmatch("rootfs|mp[0-9]+", key):
+            options = parse_properties(value, default_key="volume")
+            size = parse_size(options.get("size", ""))
+            disks[key] = Disk(options.get("volume", ""), size, options.get("mp"))
+        elif re.fullmatch("net[0-9]+", key):
+            networks[key] = parse_properties(value)
+    limit = values.get("cpulimit", "").replace(",", ".")
+    return Section(
+        values=values,
+        raw_lines=raw_lines,
+        lock=values.get("lock"),
+        cores=to_int(values.get("cores")) or None,
+        cpulimit=float(limit) or None if re.fullmatch(r"\d{1,9}(\.\d*)?", limit) else None,
+        memory=(to_int(values.get("memory")) or 512) * MIB,
+        swap=(to_int(values.get("swap")) or 0) * MIB,
+        tags=re.findall(r"[^,;\s]+", values.get("tags", "")),
+        disks=disks,
+        networks=networks,
+    )
+
+
+# Snapshots are not cached: sixty of them make a text of hundreds of kilobytes.
+parse_section_cached = lru_cache(maxsize=2048)(parse_section)
+
+
+def parse_properties(text: str, default_key: str = "") -> dict[str, str]:
+    """Parse `local-lvm:vm-104-disk-0,size=8G`, like parse_property_string in PVE::JSONSchema."""
+    properties = {}
+    for part in text.split(","):
+        key, equals, value = part.partition("=")
+        if equals:
+            properties[key] = value
+        elif part.strip():
+            properties[default_key] = part
+    return properties
+
+
+def parse_section_file(text: str) -> dict[tuple[str, str], dict[str, str]]:
+    """Parse storage.cfg or HA's resources.cfg, like parse_config in PVE::SectionConfig.
+
+    Return the options of each section by its type and id, such as ("lvmthin", "local-lvm").
+    """
+    sections: dict[tuple[str, str], dict[str, str]] = {}
+    options = None  # of the current section, which only an empty line ends
+    for line in text.split("\n"):
+        if not line:
+            options = None
+        elif line.lstrip().startswith("#"):
+            continue
+        elif options is None:
+            if header := re.fullmatch(r"([^\s:]+):\s*(\S+)\s*", line):
+                options = sections[header[1].lower(), header[2]] = {}
+        elif option := re.fullmatch(r"\s+(\S+)(\s.*)?", line):
+            options.setdefault(option[1], (option[2] or "").strip())
+    return sections
+
+
+def parse_size(text: str) -> int | None:
+    found = re.fullmatch(r"(\d{1,15}(?:\.\d{1,9})?)([KMGT]?)(?:i?B)?", text)
+    factors = {"": 1, "K": 1 << 10, "M": MIB, "G": GIB, "T": 1 << 40}
+    return int(float(found[1]) * factors[found[2]]) if found else None
+
+
+def to_int(value: str | None) -> int | None:
+    return int(value) if value and value.isdecimal() and len(value) < 19 else None
+
+
+def parse_counters(text: str | None) -> dict[str, int]:
+    """Parse lines such as `shmem 4096` or `SwapFree:   2048 kB`. A missing counter is 0."""
+    rows = re.findall(r"(?m)^(\w+):? +(\d+)", text or "")
+    return defaultdict(int, {name: int(size) for name, size in rows})
+
+
+class Usage(NamedTuple):
+    """What a container uses, in bytes and seconds. None means unknown."""
+
+    uptime: int | None = None
+    cpus: float | None = None  # that it may use
+    cpu_share: float | None = None  # of these, 0 to 1
+    cpu_seconds: float | None = None
+    memory_used: int | None = None  # as in pct: without the page cache, and so without tmpfs
+    memory_shared: int | None = None  # tmpfs and shared memory
+    swap_used: int | None = None
+    disk_size: int | None = None
+    disk_used: int | None = None
+    disk_read: int | None = None
+    disk_write: int | None = None
+    network_in: int | None = None
+    network_out: int | None = None
+    oom_kills: int | None = None
+    pids: int | None = None
+    cpu_pressure: float | None = None  # the kernel's percentage of the last 10 s
+    memory_pressure: float | None = None
+    io_pressure: float | None = None
+    cpu_stall_seconds: float | None = None
+    memory_stall_seconds: float | None = None
+    io_stall_seconds: float | None = None
+
+
+class ContainerReport(NamedTuple):
+    time: int
+    runs: bool
+    usage: Usage
+
+
+class NodeReport(NamedTuple):
+    time: int = 0
+    cpus: int | None = None
+    cpu_share: float | None = None
+    memory: int | None = None
+    disk_size: int | None = None
+    disk_used: int | None = None
+
+
+class Reports(NamedTuple):
+    """What each node's pvestatd broadcasts every 10 s (PVE::Service::pvestatd)."""
+
+    containers: dict[int, ContainerReport]
+    nodes: dict[str, NodeReport]
+
+
+@lru_cache(maxsize=1)
+def parse_reports(text: str) -> Reports:
+    """Parse /etc/pve/.rrd, without its damaged lines."""
+    containers: list[tuple[int, ContainerReport]] = []
+    nodes: list[tuple[str, NodeReport]] = []
+    for kind, name, row in re.findall(r"(?m)^pve[\d.]*-(vm|node)(?:-[\d.]+)?/([^:\n]+):(.*)", text):
+        columns = row.split(":") + ["U"] * 21  # older versions have fewer; U means unknown
+        with suppress(ValueError, OverflowError):
+            if kind == "vm":
+                containers.append((int(name), parse_container_report(columns)))
+            else:
+                nodes.append((name, parse_node_report(columns)))
+    # After an upgrade or a migration there are two reports for some minutes. The later one counts.
+    containers.sort(key=lambda item: item[1].time)
+    nodes.sort(key=lambda item: item[1].time)
+    return Reports(dict(containers), dict(nodes))
+
+
+def parse_container_report(columns: list[str]) -> ContainerReport:
+    uptime, _name, status, _template, sent, cpus, cpu, _memory, memory_used = columns[:9]
+    disk_size, disk_used, network_in, network_out, disk_read, disk_write = columns[9:15]
+    _on_host, cpu_some, _cpu_full, io_some, _io_full, memory_some = columns[15:21]  # since VE 9
+    usage = Usage(
+        uptime=int_column(uptime),
+        cpus=float_column(cpus),
+        cpu_share=float_column(cpu),
+        memory_used=int_column(memory_used),
+        disk_size=int_column(disk_size),
+        disk_used=int_column(disk_used),
+        disk_read=int_column(disk_read),
+        disk_write=int_column(disk_write),
+        network_in=int_column(network_in),
+        network_out=int_column(network_out),
+        cpu_pressure=float_column(cpu_some),
+        memory_pressure=float_column(memory_some),
+        io_pressure=float_column(io_some),
+    )
+    return ContainerReport(int(sent), status == "running", usage)
+
+
+def parse_node_report(columns: list[str]) -> NodeReport:
+    _uptime, _subscription, sent, _load, cpus, cpu, _iowait = columns[:7]
+    memory, _memory_used, _swap, _swap_used, disk_size, disk_used = columns[7:13]
+    return NodeReport(
+        time=int(sent),
+        cpus=int_column(cpus),
+        cpu_share=float_column(cpu),
+        memory=int_column(memory),
+        disk_size=int_column(disk_size),
+        disk_used=int_column(disk_used),
+    )
+
+
+def int_column(text: str) -> int | None:
+    return None if text == "U" else int(text) if text.isdecimal() else int(float(text))
+
+
+def float_column(text: str) -> float | None:
+    return None if text == "U" else float(text)
+
+
+# The cluster and its containers, from /etc/pve
 
 
 class Node(NamedTuple):
@@ -1357,132 +1686,63 @@ class Node(NamedTuple):
     address: str | None = None
 
 
+class Cluster(NamedTuple):
+    name: str | None  # None for a single host
+    is_quorate: bool
+    nodes: list[Node]  # this one first
+
+
+class Guest(NamedTuple):
+    node: str
+    kind: str  # lxc or qemu
+
+
+class HAState(NamedTuple):
+    """What Proxmox HA is doing with a container."""
+
+    wanted: str  # started or stopped
+    state: str  # of the service in HA's manager
+    has_request: bool  # a request, such as one to stop it, waits for the manager's next round
+
+
 class Container:
-    """What is known of a container. Sizes are in bytes, and None stands for what is not known."""
+    """A container's configuration at one moment. Only `fetch_containers` finds out if it runs."""
 
     def __init__(self, vm_id: int, node: Node, text: str | None, runs: bool | None = None) -> None:
         self.vm_id = vm_id
         self.node = node
         self.runs = runs
-        self.text = text or ""  # its configuration; empty: it does not exist
-        # Snapshots, which may be long, come after its own settings.
-        self.values = own_settings(f"\n{self.text}".partition("\n[")[0])
-        self.uses: Row = {}  # what it uses, by the names of USAGE and REPORT_FIELDS
-        self.name = self.values.get("hostname") or f"CT{vm_id}"
-        self.lock = self.values.get("lock")
-        self.cores = to_int(self.values.get("cores")) or None  # None: no limit
-        limit = self.values.get("cpulimit", "").replace(",", ".")
-        self.cpulimit = float(limit) if re.fullmatch(r"\d{1,9}(\.\d*)?", limit) else 0.0
-        self.memory = (to_int(self.values.get("memory")) or 512) * MIB
-        self.swap = (to_int(self.values.get("swap")) or 0) * MIB
+        self.text = text or ""  # empty if the container does not exist
+        self.conf = parse_section_cached(SECTION_HEADER.split(self.text, maxsplit=1)[0])
+        self.name = self.conf.values.get("hostname") or f"CT{vm_id}"
 
     def __eq__(self, other: object) -> bool:
-        return isinstance(other, Container) and str(self) + self.text == str(other) + other.text
+        return isinstance(other, Container) and (self.text, self.runs) == (other.text, other.runs)
 
     def __str__(self) -> str:
-        state = "runs" if self.runs else "is stopped" if self.text else "does not exist"
-        return f"VM {self.vm_id} {state}" + (f", is locked ({self.lock})" if self.lock else "")
+        state = "is running" if self.runs else "is stopped" if self.text else "does not exist"
+        lock = f" and locked ({self.conf.lock})" if self.conf.lock else ""
+        return f"VM {self.vm_id} {state}{lock}"
 
-    def refuse_if_locked(self, harmless: str = "mounted") -> None:
-        if self.lock and self.lock != harmless:
-            raise ApiError(409, f"VM {self.vm_id} is locked ({self.lock})")
+    def refuse_if_locked(self, *harmless: str) -> None:
+        if self.conf.lock and self.conf.lock not in harmless:
+            raise ApiError(409, f"VM {self.vm_id} is locked ({self.conf.lock})")
 
-    def is_set(self, name: str) -> bool:
-        return BOOLEANS.get(self.values.get(name, "").lower(), False)
+    def snapshots(self) -> dict[str, Section]:
+        sections = split_sections(self.text).items()
+        return {name: parse_section(text) for name, text in sections if name not in ("", PENDING)}
 
-    def size(self, disk: str) -> int | None:
-        """Return a disk's size; None if it has none of its own, such as a folder of the host."""
-        written = option(self.values.get(disk), "size") or ""
-        found = re.fullmatch(r"(\d{1,15}(?:\.\d{1,9})?)([KMGT]?)(?:i?B)?", written)
-        return int(float(found[1]) * 1024 ** " KMGT".index(found[2] or " ")) if found else None
-
-    def snapshots(self) -> dict[str, Texts]:
-        """Return the settings of each snapshot, by its name."""
-        parts = [part.partition("]") for part in f"\n{self.text}".split("\n[")[1:]]
-        return {name: parse_settings(text) for name, _, text in parts if name != "pve:pending"}
-
-    def networks(self, name: str) -> list[str]:
-        """Return an option of all its network interfaces that have it."""
-        nets = (text for key, text in self.values.items() if re.fullmatch("net[0-9]+", key))
-        return [value for value in (option(net, name) for net in nets) if value]
+    def conf_after_restart(self) -> Section:
+        """Return its settings with the pending changes applied."""
+        sections = split_sections(self.text)
+        return parse_section_cached(sections[""] + sections.get(PENDING, ""))
 
     def static_addresses(self) -> set[str]:
-        addresses = self.networks("ip") + self.networks("ip6")
+        addresses = self.conf.network_options("ip") + self.conf.network_options("ip6")
         return {address.partition("/")[0] for address in addresses if "/" in address}
 
-    def after_restart(self) -> Container:
-        """Return it with the changes that wait for a restart."""
-        text = self.text.replace("[pve:pending]", "")
-        for names in re.findall(r"(?m)^delete: *(.+)$", text):
-            text = re.sub(rf"(?m)^({'|'.join(re.findall('[a-z0-9]+', names))}):.*$", "", text)
-        return Container(self.vm_id, self.node, text)
 
-
-def parse_settings(text: str) -> Texts:
-    """Read a section of /etc/pve/lxc/ID.conf (PVE::LXC::Config, parse_pct_config)."""
-    values: Texts = {}
-    for line in text.split("\n"):
-        key, colon, value = line.partition(":")
-        if line.startswith("#"):
-            before = f"{values['description']}\n" if "description" in values else ""
-            values["description"] = before + unquote(line[1:])
-        elif colon and value.strip():
-            values[key.strip()] = value.strip()
-    return values
-
-
-own_settings = lru_cache(maxsize=2048)(parse_settings)
-
-
-def to_int(value: str | None) -> int | None:
-    return int(value) if value and value.isdecimal() and len(value) < 19 else None
-
-
-def figures(text: str | None) -> dict[str, int]:
-    """Return the numbers in lines such as `shmem 4096` or `SwapFree:   2048 kB`, by name."""
-    rows = re.findall(r"(?m)^(\w+):? +(\d+)", text or "")
-    return defaultdict(int, {name: int(size) for name, size in rows})
-
-
-def option(value: str | None, name: str) -> str | None:
-    """Return an option from a value such as `local-lvm:vm-104-disk-0,size=8G`."""
-    found = re.search(rf"(?:^|,){name}=([^,]*)", value or "")
-    return found and found[1]
-
-
-# What each node's pvestatd reports to all others every 10 s, about a container and about itself
-# (PVE::Service::pvestatd). Those from on_host on are there since VE 9.
-REPORT_FIELDS = {
-    "vm": """uptime name status template time cpus cpu memory memory_used disk disk_used
-        network_in network_out disk_read disk_write on_host waits_cpu full_cpu waits_io full_io
-        waits_memory""",
-    "node": """uptime subscription time load cpus cpu iowait memory memory_used swap swap_used disk
-        disk_used""",
-}
-REPORT_TEXTS = ("name", "status", "template", "subscription")
-
-
-@lru_cache(maxsize=1)
-def parse_reports(document: str) -> dict[tuple[str, str], Row]:
-    """Read /etc/pve/.rrd; return the last reports by kind, and the id or name."""
-    reports: dict[tuple[str, str], Row] = {}
-    line = r"(?m)^pve[\d.]*-(vm|node)(?:-[\d.]+)?/([^:\n]+):(.*)$"
-    for kind, name, row in re.findall(line, document):
-        with suppress(ValueError, KeyError, TypeError):  # a damaged line counts as none
-            report: Row = {}
-            for key, text in zip(REPORT_FIELDS[kind].split(), row.split(":")):
-                report[key] = text if key in REPORT_TEXTS else parse_number(text)
-            # For some minutes after an upgrade or a migration there may be two.
-            if report["time"] > reports.get((kind, name), {"time": -1})["time"]:
-                reports[kind, name] = report
-    return reports
-
-
-def parse_number(text: str) -> float | None:
-    """Return the number that a text is, None for U (unknown)."""
-    return int(text) if text.isdecimal() else None if text == "U" else float(text)
-
-
+PENDING = "pve:pending"
 # The kernel's errors for a process or cgroup that has just ended, and for a pressure file if it
 # does not measure pressure.
 NOT_THERE = (errno.ENOENT, errno.ENOTDIR, errno.ESRCH, errno.ENODEV, errno.EOPNOTSUPP)
@@ -1491,7 +1751,7 @@ file_threads = ThreadPoolExecutor(32, "files")
 
 
 def in_time(read: Callable[..., T]) -> Callable[..., T]:
-    """Let a function fail with ApiError 503 after FILE_SECONDS: /etc/pve is FUSE, and may hang."""
+    """Make a function fail with 503 after FILE_SECONDS: /etc/pve is FUSE, and may hang."""
 
     @wraps(read)
     def read_in_time(*arguments: Any) -> T:
@@ -1502,16 +1762,17 @@ def in_time(read: Callable[..., T]) -> Callable[..., T]:
             return future.result(FILE_SECONDS)
         except FutureTimeout:  # an OSError since Python 3.11
             future.cancel()
-            problem = "do not answer"
+            reason = f"no response within {FILE_SECONDS} s"
         except (OSError, ValueError, RuntimeError) as error:  # or there are too many threads
-            problem = f"cannot be read ({error})"
-        raise ApiError(503, f"Proxmox's files {problem}; see: systemctl status pve-cluster")
+            reason = str(error)
+        advice = "check: systemctl status pve-cluster"
+        raise ApiError(503, f"Proxmox's files cannot be read ({reason}); {advice}")
 
     return read_in_time
 
 
 def read_text(path: str) -> str | None:
-    """Return a file's text, None if it is not there. Much faster than open()."""
+    """Return a file's text, or None if it does not exist. This is much faster than open()."""
     try:
         fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
         try:
@@ -1537,189 +1798,273 @@ def pve_path(name: str) -> str:
 
 
 def attempts(seconds: float) -> Iterator[None]:
-    """Let a loop look again for a file below /etc/pve.
+    """Let a loop retry reading a file below /etc/pve for some time.
 
-    While Proxmox replaces one, or moves a container to another node, it is missing for some
-    milliseconds. The list of guests still has the container.
+    While Proxmox replaces a file, or moves a container to another node, the file is missing for
+    some milliseconds. The list of guests still has the container.
     """
-    latest = time.monotonic() + seconds
+    deadline = time.monotonic() + seconds
     yield
-    while time.monotonic() < latest:
+    while time.monotonic() < deadline:
         time.sleep(0.01)
         yield
 
 
 @in_time
-def read_pve(name: str) -> str | None:
-    """Return the text of a file below /etc/pve, None if it is not there."""
+def read_pve(name: str) -> str:
+    """Return the text of a file below /etc/pve, which is empty if the file does not exist."""
     path = pve_path(name)
     for _ in attempts(REPLACE_SECONDS):
         text = read_text(path)
-        # In an empty folder, nothing is being replaced: this host does not use Proxmox HA.
+        # In an empty directory nothing is being replaced, as in ha/ on a host without HA.
         if text is not None or not glob(f"{os.path.dirname(path)}/*"):
             break
-    return text
+    return text or ""
 
 
 @in_time
 def find(vm_id: int) -> Container:
-    """Return a container with its configuration; ApiError 404 if it does not exist."""
+    """Return a container with its configuration; raise 404 if it does not exist."""
     for _ in attempts(2):
         nodes = managed_nodes()
         for node in nodes:
             text = read_text(pve_path(f"nodes/{node.name}/lxc/{vm_id}.conf"))
             if text:
                 return Container(vm_id, node, text)
-        place, kind = guests().get(vm_id, ("", ""))
-        if kind == "qemu":
+        guest = guests().get(vm_id)
+        if not guest:
+            raise ApiError(404, f"VM {vm_id} does not exist")
+        if guest.kind == "qemu":
             raise ApiError(404, f"{vm_id} is a virtual machine, not a container")
-        if place not in [node.name for node in nodes]:
-            where = f" here, but on node '{place}'" if place else ""
-            raise ApiError(404, f"VM {vm_id} does not exist{where}")
-    raise ApiError(503, f"VM {vm_id} moves to another node; ask again")
+        if guest.node not in [node.name for node in nodes]:
+            where = f"on node '{guest.node}', which this daemon does not manage"
+            raise ApiError(404, f"VM {vm_id} is {where}")
+    raise ApiError(503, f"VM {vm_id} is migrating to another node; retry later")
 
 
 @in_time
-def configurations(nodes: list[Node]) -> list[Container]:
-    """Return all containers of these nodes."""
+def containers_on(nodes: list[Node]) -> list[Container]:
     by_name = {node.name: node for node in nodes}
     for _ in attempts(2):
         containers = []
-        for vm_id, (name, kind) in sorted(guests().items()):
-            if kind == "lxc" and name in by_name:
-                text = read_text(pve_path(f"nodes/{name}/lxc/{vm_id}.conf"))
-                containers.append(Container(vm_id, by_name[name], text))
+        for vm_id, guest in sorted(guests().items()):
+            if guest.kind == "lxc" and guest.node in by_name:
+                text = read_text(pve_path(f"nodes/{guest.node}/lxc/{vm_id}.conf"))
+                containers.append(Container(vm_id, by_name[guest.node], text))
         if all(ct.text for ct in containers):
             break
     return [ct for ct in containers if ct.text]
 
 
 @in_time
-def guests() -> dict[int, tuple[str, str]]:
-    """Return {id: (node, lxc or qemu)} of the whole cluster, which may be a second old."""
+def guests() -> dict[int, Guest]:
+    """Return the containers and virtual machines of the cluster; the list may be a second old."""
     rows = json.loads(read_text(pve_path(".vmlist")) or "").get("ids", {})
-    return {int(vm_id): (row["node"], row["type"]) for vm_id, row in rows.items()}
+    return {int(vm_id): Guest(row["node"], row["type"]) for vm_id, row in rows.items()}
 
 
 @in_time
-def reports() -> dict[tuple[str, str], Row]:
+def reports() -> Reports:
     return parse_reports(read_text(pve_path(".rrd")) or "")
 
 
 @in_time
-def cluster() -> tuple[str | None, bool, list[Node]]:
-    """Return the cluster's name, whether it has a quorum, and its nodes, this one first."""
+def cluster() -> Cluster:
     text = read_text(pve_path(".members"))
     if text is None:
         raise OSError(f"{pve_path('')} is not mounted")
-    members = json.loads(text)  # pve-cluster, cfs_create_memberlist_msg
+    members = json.loads(text)  # see cfs_create_memberlist_msg in pve-cluster
     own = members["nodename"]
-    state = members.get("cluster")
-    if state:
-        nodes = []
-        for name, row in sorted(members["nodelist"].items(), key=lambda item: item[0] != own):
-            # A node that has not been seen since this host started has no address.
-            is_online = name == own or row["online"] == 1
-            nodes.append(Node(name, name == own, is_online, row.get("ip")))
-        return state["name"], state["quorate"] == 1, nodes
+    if state := members.get("cluster"):
+        # A node that has not been seen since this host started has no address.
+        nodes = [
+            Node(name, name == own, name == own or row["online"] == 1, row.get("ip"))
+            for name, row in members["nodelist"].items()
+        ]
+        nodes.sort(key=lambda node: not node.local)
+        return Cluster(state["name"], state["quorate"] == 1, nodes)
     if not os.path.exists(pve_path("corosync.conf")):
-        return None, True, [Node(own)]  # a single host has no quorum to lose
-    # Without corosync, a node only has the others' folders, and no quorum.
+        return Cluster(None, True, [Node(own)])  # a single host has no quorum to lose
+    # While corosync is not running, a node has the other nodes' directories, but no quorum.
     others = sorted({*os.listdir(pve_path("nodes"))} - {own})
-    return None, False, [Node(own), *(Node(name, False, False) for name in others)]
-
-
-def cpus_of(node: Node) -> int | None:
-    return os.cpu_count() if node.local else reports().get(("node", node.name), {}).get("cpus")
+    return Cluster(None, False, [Node(own), *(Node(name, False, False) for name in others)])
 
 
 def managed_nodes() -> list[Node]:
-    nodes = cluster()[2]
+    nodes = cluster().nodes
     return nodes if config.proxmox.cluster == "auto" else nodes[:1]
 
 
+def report_of(node: Node) -> NodeReport:
+    return reports().nodes.get(node.name, NodeReport())
+
+
+def cpus_of(node: Node) -> int | None:
+    return os.cpu_count() if node.local else report_of(node).cpus
+
+
+def memory_of(node: Node) -> int | None:
+    if not node.local:
+        return report_of(node).memory
+    return parse_counters(read_text(MEMINFO))["MemTotal"] * 1024
+
+
 @in_time
-def ha_state(vm_id: int) -> tuple[str, str, bool] | None:
-    """Return the state that HA wants, its own, and whether a request waits; None without HA."""
-    resources = read_pve("ha/resources.cfg") or ""
-    service = re.search(rf"(?m)^ct: {vm_id}\b(\n[ \t]+.*)*", resources)
-    if not service:
+def storages_of_type(kind: str) -> dict[str, dict[str, str]]:
+    """Return the options of each storage of a type, such as lvmthin, by its id."""
+    sections = parse_section_file(read_pve("storage.cfg")).items()
+    return {storage: options for (its_kind, storage), options in sections if its_kind == kind}
+
+
+@in_time
+def ha_state(vm_id: int) -> HAState | None:
+    """Return None if Proxmox HA does not manage the container."""
+    resource = parse_section_file(read_pve("ha/resources.cfg")).get(("ct", str(vm_id)))
+    if resource is None or resource.get("state") == "ignored":
         return None
-    line = re.search(r"\n\s+state (\w+)", service[0])
-    wanted = line[1] if line else "started"
     status = json.loads(read_pve("ha/manager_status") or "{}")
-    if wanted == "ignored" or status.get("disarm", {}).get("mode") == "ignore":
+    if status.get("disarm", {}).get("mode") == "ignore":
         return None
-    state = status.get("service_status", {}).get(f"ct:{vm_id}", {}).get("state", "")
-    has_request = f" ct:{vm_id} " in (read_pve("ha/crm_commands") or "")
-    # "enabled" means started.
-    return "stopped" if wanted in ("stopped", "disabled") else "started", state, has_request
+    return HAState(
+        wanted="stopped" if resource.get("state") in ("stopped", "disabled") else "started",
+        state=status.get("service_status", {}).get(f"ct:{vm_id}", {}).get("state", ""),
+        has_request=f"ct:{vm_id}" in read_pve("ha/crm_commands").split(),
+    )
 
 
 @in_time
 def free_ids() -> Iterator[int]:
     """Return the ids for a new clone, the lowest first: allowed, and free in the cluster."""
     taken = {*guests(), *config.containers.protected}
-    found = re.search(r"(?m)^next-id: *(\S+)", read_pve("datacenter.cfg") or "")
-    low, high = (to_int(option(found and found[1], name)) for name in ("lower", "upper"))
+    found = re.search(r"(?m)^next-id:(.*)", read_pve("datacenter.cfg"))
+    limits = parse_properties(found[1].strip() if found else "")
+    low, high = to_int(limits.get("lower")), to_int(limits.get("upper"))
     ids = sorted(config.containers.allowed) or range(low or 100, high or 1000000)
     return (vm_id for vm_id in ids if vm_id not in taken)
 
 
-def cgroup(vm_id: int, version: str = "") -> str:
-    return f"{config.proxmox.cgroup_dir}{version}/lxc/{vm_id}"
+# What containers use, from the kernel
 
 
-def pid_counts(vm_id: int) -> list[str]:
-    """Return the files with the number of processes in a container: cgroup version 2, and 1."""
-    return [f"{cgroup(vm_id)}/pids.current", f"{cgroup(vm_id, '/pids')}/pids.current"]
+def cgroup(vm_id: int) -> str:
+    return f"{config.proxmox.cgroup_dir}/lxc/{vm_id}"
 
 
-def processes(counts: Iterable[str | None]) -> int:
-    """Return how many a container has; a stopped one may leave an empty cgroup."""
-    return next((int(count) for count in counts if count), 0)
+def pid_count_files(vm_id: int) -> list[str]:
+    """Return the files with a container's number of processes in cgroup version 2 and 1."""
+    version_1 = f"{config.proxmox.cgroup_dir}/pids/lxc/{vm_id}"
+    return [f"{cgroup(vm_id)}/pids.current", f"{version_1}/pids.current"]
 
 
-# What a container uses, by file of its cgroup (version 2). As in pct, memory_used is without the
-# page cache, and so without a tmpfs (memory_shared). Patterns that begin with plain text are fast.
-USAGE = {
-    "cpu.stat": {"cpu_time": "usage_usec (\\d+)"},
-    "memory.current": {"memory_current": "(\\d+)"},
-    "memory.stat": {"page_cache": "\nfile (\\d+)", "memory_shared": "\nshmem (\\d+)"},
-    "memory.swap.current": {"swap_used": "(\\d+)"},
-    "memory.events": {"oom_kills": "\noom_kill (\\d+)"},
-    "io.stat": {"disk_read": " rbytes=(\\d+)", "disk_write": " wbytes=(\\d+)"},
-}
-for resource_name in ("cpu", "io", "memory"):
-    USAGE[f"{resource_name}.pressure"] = {
-        f"waits_{resource_name}": "some avg10=([0-9.]+)",
-        f"waited_{resource_name}": "some .*total=(\\d+)",
-    }
-FINDERS = [
-    (file, name, re.compile(pattern).findall)
-    for file, patterns in USAGE.items()
-    for name, pattern in patterns.items()
-]
+def pid_count(texts: Iterable[str | None]) -> int:
+    """Return 0 for a stopped container, whether or not it has left an empty cgroup."""
+    return next((int(text) for text in texts if text), 0)
 
 
-def usage_of(vm_id: int) -> Row:
-    texts = {file: read_text(f"{cgroup(vm_id)}/{file}") for file in USAGE}
-    uses: Row = {}
-    for file, name, find_all in FINDERS:
-        text = texts[file]
-        if text is not None:
-            uses[name] = sum(map(parse_number, find_all(text)))  # there may be several disks
-    if "page_cache" in uses and "memory_current" in uses:
-        uses["memory_used"] = uses["memory_current"] - uses["page_cache"]
-    return uses
+class Observation(NamedTuple):
+    """A container with its state and usage, to be shown. Changes do not rely on this."""
+
+    ct: Container
+    runs: bool | None = None
+    usage: Usage = Usage()
+    last_backup: float | None = None
+
+
+def observe(containers: list[Container], read_cgroups: bool = True) -> list[Observation]:
+    """Add the nodes' last reports, and for this node's containers what the kernel says now."""
+    last = reports().containers
+    now = time.time()
+    traffic = read_traffic() if read_cgroups else {}
+    observations = []
+    for ct in containers:
+        report = last.get(ct.vm_id)
+        if report and not (ct.node.online and abs(now - report.time) < REPORT_SECONDS):
+            report = None
+        if not ct.node.local:
+            observations.append(
+                Observation(ct, report.runs, report.usage) if report else Observation(ct)
+            )
+            continue
+        pids = pid_count(map(read_text, pid_count_files(ct.vm_id)))
+        runs = pids > 0
+        # A report from before its last start or stop is void.
+        usage = report.usage if report and report.runs == runs else Usage()
+        if runs and read_cgroups:
+            measured = read_cgroup(ct.vm_id, pids, traffic.get(ct.vm_id))
+            usage = Usage._make(old if new is None else new for new, old in zip(measured, usage))
+        observations.append(Observation(ct, runs, usage, last_backup(ct)))
+    return observations
+
+
+class Traffic(NamedTuple):
+    received: int
+    sent: int
+
+
+def read_traffic() -> dict[int, Traffic]:
+    """Return the bytes that each container has received and sent on all its interfaces."""
+    traffic: dict[int, Traffic] = {}
+    # The host's end of an interface is vethIDiN; what the host sends there, the container receives.
+    line = r"(?m)^ *veth(\d+)i\d+: *(\d+)(?: +\d+){7} +(\d+)"
+    for vm_id, sent, received in re.findall(line, read_text("/proc/net/dev") or ""):
+        so_far = traffic.get(int(vm_id), Traffic(0, 0))
+        traffic[int(vm_id)] = Traffic(so_far.received + int(received), so_far.sent + int(sent))
+    return traffic
+
+
+def read_cgroup(vm_id: int, pids: int, traffic: Traffic | None) -> Usage:
+    """Return what a running container uses according to its cgroup (version 2)."""
+    directory = cgroup(vm_id)
+    cpu_microseconds = counter(read_text(f"{directory}/cpu.stat"), "usage_usec ")
+    memory = to_int((read_text(f"{directory}/memory.current") or "").strip())
+    memory_stat = read_text(f"{directory}/memory.stat")
+    page_cache = counter(memory_stat, "\nfile ")
+    io_stat = read_text(f"{directory}/io.stat")
+    cpu_pressure, cpu_stall = read_pressure(f"{directory}/cpu.pressure")
+    memory_pressure, memory_stall = read_pressure(f"{directory}/memory.pressure")
+    io_pressure, io_stall = read_pressure(f"{directory}/io.pressure")
+    return Usage(
+        cpu_seconds=None if cpu_microseconds is None else cpu_microseconds / 1e6,
+        memory_used=None if memory is None or page_cache is None else memory - page_cache,
+        memory_shared=counter(memory_stat, "\nshmem "),
+        swap_used=to_int((read_text(f"{directory}/memory.swap.current") or "").strip()),
+        disk_read=counter(io_stat, " rbytes="),
+        disk_write=counter(io_stat, " wbytes="),
+        network_in=traffic.received if traffic else None,
+        network_out=traffic.sent if traffic else None,
+        oom_kills=counter(read_text(f"{directory}/memory.events"), "\noom_kill "),
+        pids=pids,
+        cpu_pressure=cpu_pressure,
+        memory_pressure=memory_pressure,
+        io_pressure=io_pressure,
+        cpu_stall_seconds=cpu_stall,
+        memory_stall_seconds=memory_stall,
+        io_stall_seconds=io_stall,
+    )
+
+
+def counter(text: str | None, prefix: str) -> int | None:
+    """Add up the numbers that follow a prefix: io.stat has a line for each device, or none."""
+    if text is None:
+        return None
+    return sum([int(rest.split(None, 1)[0]) for rest in text.split(prefix)[1:]])
+
+
+PRESSURE = re.compile(r"some avg10=([\d.]+) .*total=(\d+)")
+
+
+def read_pressure(path: str) -> tuple[float | None, float | None]:
+    """Return how long some task was stalled: in percent of the last 10 s, and in total seconds."""
+    found = PRESSURE.match(read_text(path) or "")
+    return (float(found[1]), int(found[2]) / 1e6) if found else (None, None)
 
 
 BACKUP_LOGS = "/var/log/vzdump"
 
 
 def last_backup(ct: Container) -> float | None:
-    """Return when its last backup ended, None if that failed, runs or is not known."""
-    path = f"{BACKUP_LOGS}/lxc-{ct.vm_id}.log"  # vzdump writes it anew at each attempt
+    """Return when the last backup ended, or None if it failed, is running or is unknown."""
+    path = f"{BACKUP_LOGS}/lxc-{ct.vm_id}.log"  # vzdump overwrites it at each attempt
     try:
         log_file = os.stat(path)
     except OSError:
@@ -1734,324 +2079,309 @@ def backup_succeeded(path: str, size: int, ended: float, name: str) -> bool:
     with suppress(OSError), open(path, "rb") as file:
         head = file.read(4096)
         file.seek(max(0, size - 200))
-        # A log outlives its container, whose id another one may have now.
+        # A log outlives its container, whose id another container may have now.
         is_own = f"INFO: CT Name: {name}\n".encode() in head
         return is_own and b"INFO: Finished Backup of VM" in file.read()
     return False
 
 
-def observed(containers: list[Container], closely: bool = True) -> list[Container]:
-    """Add whether containers run, and what they use, by the last reports and the kernel."""
-    last = reports()
-    now = time.time()
-    traffic: dict[int, list[int]] = defaultdict(lambda: [0, 0])
-    # The host's end of an interface is vethIDiN; what the host sends there, the container receives.
-    line = r"(?m)^ *veth(\d+)i\d+: *(\d+)(?: +\d+){7} +(\d+)"
-    for vm_id, sent, received in re.findall(line, closely and read_text("/proc/net/dev") or ""):
-        traffic[int(vm_id)][0] += int(received)
-        traffic[int(vm_id)][1] += int(sent)
-    for ct in containers:
-        report = last.get(("vm", str(ct.vm_id)), {"time": 0})
-        if ct.node.online and abs(now - report["time"]) < REPORT_SECONDS:
-            ct.uses = report
-            ct.runs = report["status"] == "running"
-        if not ct.node.local:
-            continue
-        pids = processes(map(read_text, pid_counts(ct.vm_id)))
-        known = ct.uses if ct.runs == (pids > 0) else {}  # it has started since then
-        ct.uses = {**known, "pids": pids, "last_backup": last_backup(ct)}
-        ct.runs = pids > 0
-        if ct.runs and closely:
-            ct.uses |= usage_of(ct.vm_id)
-            if ct.vm_id in traffic:
-                ct.uses["network_in"], ct.uses["network_out"] = traffic[ct.vm_id]
-    return containers
-
-
 def init_of(vm_id: int) -> int | None:
-    """Return the process of a container that is process 1 inside it."""
+    """Return the host's pid of the process that has pid 1 inside a container."""
     inside = f"{cgroup(vm_id)}/ns"
     # systemd moves itself into init.scope. Others stay, or move as OpenRC and Docker do.
     for group in ("init.scope", ".", "openrc", "init"):
         pids = (read_text(f"{inside}/{group}/cgroup.procs") or "").split()
-        for pid in pids[:100]:  # it was the first
+        for pid in pids[:100]:  # init is among the first
             if re.search(r"\nNSpid:\s+\d+\s+1\n", read_text(f"/proc/{pid}/status") or ""):
                 return int(pid)
     return None
 
 
-def addresses_of(pid: int | None, own: list[str]) -> list[str] | None:
-    """Return the IP addresses in a container, first the one at which others reach it."""
-    names = ("fib_trie", "route", "if_inet6")
-    trie, table, six = (read_text(f"/proc/{pid}/net/{name}") or "" for name in names)
+def uptime_of(pid: int) -> int | None:
+    stat = read_text(f"/proc/{pid}/stat")
+    if not stat:
+        return None
+    ticks = int(stat.rpartition(")")[2].split()[19])  # starttime in proc(5)
+    return int(time.clock_gettime(time.CLOCK_BOOTTIME) - ticks / os.sysconf("SC_CLK_TCK"))
+
+
+class KernelRoute(NamedTuple):
+    mask: int  # like the network, in the CPU's byte order
+    network: int
+    interface: str
+
+
+class Address(NamedTuple):
+    ip: IPAddress
+    interface: str
+    is_weak: bool  # it is temporary or deprecated, or has no route to its subnet
+
+
+def addresses_of(pid: int, configured: list[str]) -> list[str] | None:
+    """Return a container's IP addresses, first the one at which others reach it.
+
+    `configured` are the interfaces that net0, net1, … name. They come before others, such as those
+    of Docker or a VPN.
+    """
+    trie = read_text(f"/proc/{pid}/net/fib_trie")
     if not trie:
         return None
-    # Mask and destination as numbers in this processor's byte order, and interface.
+    table = read_text(f"/proc/{pid}/net/route") or ""
     rows = re.findall(r"(?m)^(\S+)\t(\w{8})\t(?:\w+\t){5}(\w{8})", table)
-    routes = [(int(mask, 16), int(net, 16), name) for name, net, mask in rows]
-    routes.sort(key=lambda route: -bin(route[0]).count("1"))  # the longest first
-    default = next((name for mask, _, name in routes if not mask), "")
-    # Each address, with what makes others better.
-    faults: dict[Any, tuple[bool, ...]] = {}
-    for text in set(re.findall(r"\|-- (\S+)\n +/32 host LOCAL", trie.partition("Local:")[2])):
+    routes = [KernelRoute(int(mask, 16), int(net, 16), name) for name, net, mask in rows]
+    routes.sort(key=lambda route: -bin(route.mask).count("1"))  # the longest prefix first
+    default = next((route.interface for route in routes if not route.mask), "")
+    found = ipv4_addresses(trie, routes) + ipv6_addresses(pid)
+    found = [each for each in found if not (each.ip.is_loopback or each.ip.is_link_local)]
+    if not any(each.interface in configured for each in found):
+        return []
+    found.sort(
+        key=lambda each: (
+            each.interface not in configured,
+            each.interface != default,
+            each.is_weak,
+            each.ip.version,
+            int(each.ip),
+        )
+    )
+    return list(dict.fromkeys(str(each.ip) for each in found))
+
+
+def ipv4_addresses(trie: str, routes: list[KernelRoute]) -> list[Address]:
+    """fib_trie does not name the interface of an address, so take that of its route."""
+    addresses = []
+    for text in re.findall(r"\|-- (\S+)\n +/32 host LOCAL", trie.partition("Local:")[2]):
         ip = parse_ip(text)
         value = int.from_bytes(ip.packed, sys.byteorder)
-        fitting = (route for route in routes if value & route[0] == route[1])
-        mask, _, name = next(fitting, (0, 0, ""))
-        faults[ip] = name not in own, name != default, not mask
-    for digits, hexadecimal, name in re.findall(r"(?m)^(\w{32}) \w+ \w+ 00 (\w+) +(\S+)$", six):
-        flags = int(hexadecimal, 16)
-        if not flags & 0x48:  # not confirmed, or in use by somebody else
-            vanishes = flags & 0x21 > 0  # temporary, or deprecated
-            ip = ipaddress.ip_address(int(digits, 16))
-            faults[ip] = name not in own, name != default, vanishes
-    found = [ip for ip in faults if not (ip.is_loopback or ip.is_link_local)]
-    found.sort(key=lambda ip: (faults[ip], ip.version, ip))
-    return [str(ip) for ip in found] if found and not faults[found[0]][0] else []
+        matching = (route for route in routes if value & route.mask == route.network)
+        route = next(matching, KernelRoute(0, 0, ""))
+        addresses.append(Address(ip, route.interface, is_weak=not route.mask))
+    return addresses
 
 
-def in_unit(value: float | None, unit: float) -> float | None:
-    """Turn bytes into MIB or GIB, or a share into percent (0.01), with at most two decimals."""
-    if value is None:
-        return None
-    rounded = round(value / unit, 2)
-    return int(rounded) if rounded == int(rounded) else rounded
-
-
-def status_of(ct: Container) -> Row:
-    # One that does not run uses nothing.
-    uses: Row = defaultdict(int) if ct.runs is False else defaultdict(lambda: None, ct.uses)
-    uptime = uses["uptime"]
-    addresses: list[str] | None = [] if ct.runs is False else None
-    if ct.node.local and ct.runs:
-        pid = init_of(ct.vm_id)
-        addresses = addresses_of(pid, ct.networks("name"))
-        times = read_text(f"/proc/{pid}/stat")
-        if times:  # in clock ticks, the 20th after the name
-            started = int(times.rpartition(")")[2].split()[19]) / os.sysconf("SC_CLK_TCK")
-            uptime = int(time.clock_gettime(time.CLOCK_BOOTTIME) - started)
-    cpu = ct.cores or ct.cpulimit or uses["cpus"] or cpus_of(ct.node)
-    share = uses["cpu"]
-    if share and ct.cores and 0 < ct.cpulimit < ct.cores:  # it is a share of the cores
-        share *= ct.cores / ct.cpulimit
-    pressure = {name: uses[f"waits_{name}"] for name in ("cpu", "memory", "io")}
-    return Row(
-        vm_id=ct.vm_id,
-        lxc_id=ct.vm_id,
-        node=ct.node.name,
-        name=ct.name,
-        status={None: None, True: "running", False: "stopped"}[ct.runs],
-        lock=ct.lock,
-        template=ct.is_set("template"),
-        onboot=ct.is_set("onboot"),
-        tags=re.findall(r"[^,;\s]+", ct.values.get("tags", "")),
-        cores=ct.cores,
-        cpu=in_unit(cpu, 1),
-        cpu_usage=in_unit(share, 0.01),
-        memory=ct.memory // MIB,
-        memory_used=in_unit(uses["memory_used"], MIB),
-        memory_shared=in_unit(uses["memory_shared"], MIB),
-        swap=ct.swap // MIB,
-        swap_used=in_unit(uses["swap_used"], MIB),
-        pressure=pressure if ct.runs and None not in pressure.values() else None,
-        disk=in_unit(ct.size("rootfs") or uses["disk"] or None, GIB),
-        disk_used=in_unit(uses["disk_used"], GIB) if ct.runs else None,
-        uptime=uptime,
-        network_in=uses["network_in"],
-        network_out=uses["network_out"],
-        disk_read=uses["disk_read"],
-        disk_write=uses["disk_write"],
-        addresses=addresses,
-        last_backup=utc(ct.uses.get("last_backup")),
-    )
-
-
-def node_status(node: Node, *texts: str | None) -> Row:
-    """Return a node's state from the files that `show_node` fetches."""
-    meminfo, load, uptime, stat, module = (text or "" for text in texts)
-    ram = figures(meminfo)  # in kB
-    report = reports().get(("node", node.name), {})
-    disk = report.get("disk"), report.get("disk_used")
-    if node.local:
-        disk = shutil.disk_usage("/")[:2]
-    used = ram["MemTotal"] - ram["MemAvailable"]
-    version = re.search(r"version \{\s+return '(.+)'", module)
-    return Row(
-        node=node.name,
-        cpu_usage=in_unit(report.get("cpu"), 0.01),
-        cpu_count=stat.count("\ncpu"),
-        load_average=[float(figure) for figure in load.split()[:3]],
-        memory_usage=in_unit(used / ram["MemTotal"], 0.01),
-        memory_total=in_unit(ram["MemTotal"], 1024),
-        memory_used=in_unit(used, 1024),
-        swap_total=in_unit(ram["SwapTotal"], 1024),
-        swap_used=in_unit(ram["SwapTotal"] - ram["SwapFree"], 1024),
-        disk_total=in_unit(disk[0], GIB),
-        disk_used=in_unit(disk[1], GIB),
-        uptime=int(float(uptime.split()[0])),
-        version=version and version[1],
-    )
+def ipv6_addresses(pid: int) -> list[Address]:
+    temporary, dad_failed, deprecated, tentative = 0x01, 0x08, 0x20, 0x40  # linux/if_addr.h
+    addresses = []
+    table = read_text(f"/proc/{pid}/net/if_inet6") or ""
+    for digits, flags, interface in re.findall(r"(?m)^(\w{32}) \w+ \w+ 00 (\w+) +(\S+)$", table):
+        if not int(flags, 16) & (dad_failed | tentative):
+            is_weak = bool(int(flags, 16) & (temporary | deprecated))
+            addresses.append(Address(ipaddress.IPv6Address(int(digits, 16)), interface, is_weak))
+    return addresses
 
 
 # Metrics
+#
+# A metric's type follows from its name, as Prometheus's conventions have it.
 
-# The metrics, without `lxc_autoscale_`, and their help. The kind follows from the name.
-OWN_METRICS = """
-api_build_info                   The daemon's version.
-api_requests_total               HTTP requests answered.
-api_request_duration_seconds     Time to answer it.
-api_requests_in_progress         HTTP requests in progress.
-api_rate_limited_total           Requests over the rate limit.
-api_auth_failures_total          Requests without a valid key.
-api_connections_refused_total    Connections refused.
-api_commands_total               Commands run.
-api_command_duration_seconds     Time that commands took.
-api_commands_in_progress         Changes that run commands.
-api_commands_waiting             Changes that wait for their turn.
-scaling_actions_total            Scaling actions done.
-scaling_failures_total           Scaling actions failed.
-container_info                   A container's host name.
-container_locked                 1 while the container is locked.
-process_cpu_seconds_total        Processor time used by the daemon.
-process_open_fds                 Open files of the daemon.
-process_max_fds                  The most files that it may open.
-process_virtual_memory_bytes     Virtual memory of the daemon.
-process_resident_memory_bytes    Memory of the daemon.
-process_start_time_seconds       When the daemon started.
-"""
-# The same of a container, after the names of its facts.
-CONTAINER_METRICS = """
-up             container_up                                     1 while the container runs.
-cores          container_cpu_cores                              CPU cores allotted.
-memory_mb      container_memory_mb                              Memory allotted, in MB.
-memory         container_memory_limit_bytes                     Memory allotted.
-memory_used    container_memory_usage_bytes                     Memory used, without the page cache.
-memory_shared  container_memory_shared_bytes                    Memory in tmpfs and shared.
-swap_used      container_swap_usage_bytes                       Swap used.
-disk           container_disk_size_bytes                        Size of the root disk.
-disk_used      container_disk_usage_bytes                       Use of the root disk.
-cpu_time       container_cpu_seconds_total                      Processor time used.
-disk_read      container_disk_read_bytes_total                  Bytes read from disks.
-disk_write     container_disk_write_bytes_total                 Bytes written to disks.
-network_in     container_network_receive_bytes_total            Bytes received.
-network_out    container_network_transmit_bytes_total           Bytes sent.
-oom_kills      container_oom_kills_total                        Processes killed for memory.
-pids           container_pids                                   Processes and threads.
-last_backup    container_last_backup_timestamp_seconds          End of the last backup.
-waited_cpu     container_pressure_cpu_waiting_seconds_total     Waited for a processor.
-waited_memory  container_pressure_memory_waiting_seconds_total  Waited for memory.
-waited_io      container_pressure_io_waiting_seconds_total      Waited for a disk.
-"""
-FAMILIES = dict(line.split(None, 1) for line in OWN_METRICS.strip().split("\n"))
-FACTS: Texts = {}  # the metric of each
-for line in CONTAINER_METRICS.strip().split("\n"):
-    fact, family, text = line.split(None, 2)
-    FACTS[fact] = family
-    FAMILIES[family] = text
+
+class Metric(Enum):
+    """The daemon's own metrics: the name after `lxc_autoscale_`, and the help."""
+
+    BUILD_INFO = "api_build_info", "Version of the daemon and of Python."
+    REQUESTS = "api_requests_total", "HTTP requests served."
+    REQUEST_DURATION = "api_request_duration_seconds", "HTTP request duration."
+    REQUESTS_IN_PROGRESS = "api_requests_in_progress", "HTTP requests in progress."
+    RATE_LIMITED = "api_rate_limited_total", "Requests rejected by the rate limit."
+    AUTH_FAILURES = "api_auth_failures_total", "Requests without a valid API key."
+    CONNECTIONS_REFUSED = "api_connections_refused_total", "Connections over the connection limit."
+    COMMANDS = "api_commands_total", "Commands run, by result."
+    COMMAND_DURATION = "api_command_duration_seconds", "Command duration."
+    RUNNING_CHANGES = "api_commands_in_progress", "Changes in progress."
+    QUEUED_CHANGES = "api_commands_waiting", "Changes waiting in the queue."
+    SCALING_ACTIONS = "scaling_actions_total", "Successful scaling requests."
+    SCALING_FAILURES = "scaling_failures_total", "Failed scaling requests, by reason."
+    CPU_SECONDS = "process_cpu_seconds_total", "CPU time used by the daemon."
+    OPEN_FDS = "process_open_fds", "Number of open file descriptors."
+    MAX_FDS = "process_max_fds", "Maximum number of open file descriptors."
+    VIRTUAL_MEMORY = "process_virtual_memory_bytes", "Virtual memory size of the daemon."
+    RESIDENT_MEMORY = "process_resident_memory_bytes", "Resident memory size of the daemon."
+    START_TIME = "process_start_time_seconds", "Start time of the daemon since the Unix epoch."
+
+
+# The name after `container_`, the help, and the value. There is no sample for None.
+CONTAINER_METRICS: list[tuple[str, str, Callable[[Observation], float | None]]] = [
+    (
+        "up",
+        "1 if the container is running, 0 if it is stopped.",
+        lambda seen: None if seen.ct.conf.flag("template") else int(bool(seen.runs)),
+    ),
+    ("cpu_cores", "Allocated CPU cores.", lambda seen: seen.ct.conf.cores),
+    ("memory_mb", "Memory limit in MB.", lambda seen: seen.ct.conf.memory // MIB),
+    ("memory_limit_bytes", "Memory limit.", lambda seen: seen.ct.conf.memory),
+    (
+        "disk_size_bytes",
+        "Size of the root disk.",
+        lambda seen: seen.ct.conf.size("rootfs") or seen.usage.disk_size,
+    ),
+    ("last_backup_timestamp_seconds", "End of the last backup.", lambda seen: seen.last_backup),
+]
+# The same for what only a running container has.
+USAGE_METRICS: list[tuple[str, str, Callable[[Usage], float | None]]] = [
+    ("memory_usage_bytes", "Memory usage without the page cache.", lambda use: use.memory_used),
+    ("memory_shared_bytes", "Usage of tmpfs and shared memory.", lambda use: use.memory_shared),
+    ("swap_usage_bytes", "Swap usage.", lambda use: use.swap_used),
+    ("disk_usage_bytes", "Usage of the root disk.", lambda use: use.disk_used),
+    ("cpu_seconds_total", "CPU time used.", lambda use: use.cpu_seconds),
+    ("disk_read_bytes_total", "Bytes read from disks.", lambda use: use.disk_read),
+    ("disk_write_bytes_total", "Bytes written to disks.", lambda use: use.disk_write),
+    ("network_receive_bytes_total", "Network bytes received.", lambda use: use.network_in),
+    ("network_transmit_bytes_total", "Network bytes transmitted.", lambda use: use.network_out),
+    ("oom_kills_total", "OOM kills.", lambda use: use.oom_kills),
+    ("pids", "Number of processes and threads.", lambda use: use.pids),
+    (
+        "pressure_cpu_waiting_seconds_total",
+        "CPU pressure stall time.",
+        lambda use: use.cpu_stall_seconds,
+    ),
+    (
+        "pressure_memory_waiting_seconds_total",
+        "Memory pressure stall time.",
+        lambda use: use.memory_stall_seconds,
+    ),
+    (
+        "pressure_io_waiting_seconds_total",
+        "I/O pressure stall time.",
+        lambda use: use.io_stall_seconds,
+    ),
+]
 BUCKETS = (0.001, 0.005, 0.025, 0.1, 0.3, 0.5, 0.6, 1, 2, 2.5, 5, 10, 15, 30, 60, 300, 900, 3600)
+LABEL_ESCAPES = str.maketrans({"\\": r"\\", '"': r"\"", "\n": r"\n"})
+Labels = tuple[tuple[str, object], ...]
+
+
+def format_labels(**labels: object) -> str:
+    """Return `{name="value",…}`. The text format has three escapes, and rejects any other."""
+    pairs = [f'{name}="{str(value).translate(LABEL_ESCAPES)}"' for name, value in labels.items()]
+    return "{" + ",".join(pairs) + "}" if pairs else ""
+
+
+def format_family(name: str, help_text: str, samples: list[str]) -> str:
+    """Return a metric in the text format. Each sample is its line without the metric's name."""
+    if not samples:
+        return ""
+    kind = "counter" if name.endswith("_total") else "gauge"
+    if name.endswith("_duration_seconds"):
+        kind = "histogram"
+    if not name.startswith("process_"):
+        name = f"lxc_autoscale_{name}"
+    lines = "".join([f"{name}{sample}\n" for sample in samples])
+    return f"# HELP {name} {help_text}\n# TYPE {name} {kind}\n{lines}"
+
+
+class Histogram:
+    def __init__(self) -> None:
+        self.counts = [0] * (len(BUCKETS) + 1)  # the last bucket is +Inf
+        self.sum = 0.0
+
+    def samples(self, **labels: object) -> list[str]:
+        buckets = [
+            f"_bucket{format_labels(**labels, le=bound)} {count}"
+            for bound, count in zip((*BUCKETS, "+Inf"), accumulate(self.counts))
+        ]
+        plain = format_labels(**labels)
+        return [*buckets, f"_sum{plain} {self.sum}", f"_count{plain} {sum(self.counts)}"]
 
 
 class Metrics:
-    """Counts what this process does; a series is its text, `container_up{container_id="104"}`."""
+    """Counts what this process does."""
 
     def __init__(self) -> None:
         self.lock = threading.Lock()
-        counted = ("rate_limited", "auth_failures", "connections_refused")
-        self.values: dict[str, float] = {f"api_{name}_total": 0 for name in counted}
-        self.durations: dict[str, list[float]] = {}  # the count in each bucket, and the sum
+        self.counters: dict[tuple[Metric, Labels], int] = defaultdict(int)
+        self.histograms: dict[tuple[Metric, Labels], Histogram] = defaultdict(Histogram)
+        for metric in (Metric.RATE_LIMITED, Metric.AUTH_FAILURES, Metric.CONNECTIONS_REFUSED):
+            self.counters[metric, ()] = 0
 
-    def add(self, series: str, amount: float = 1) -> None:
+    def count(self, metric: Metric, **labels: object) -> None:
         with self.lock:
-            self.values[series] = self.values.get(series, 0) + amount
+            self.counters[metric, tuple(labels.items())] += 1
 
-    def observe(self, series: str, seconds: float) -> None:
+    def observe(self, metric: Metric, seconds: float, **labels: object) -> None:
         with self.lock:
-            counts = self.durations.setdefault(series, [0] * (len(BUCKETS) + 2))
-            counts[bisect_left(BUCKETS, seconds)] += 1
-            counts[-1] += seconds
+            histogram = self.histograms[metric, tuple(labels.items())]
+            histogram.counts[bisect_left(BUCKETS, seconds)] += 1
+            histogram.sum += seconds
 
-    def render(self, gauges: dict[str, float]) -> str:
-        """Return all series as text; `gauges` are those that were just read."""
-        families: dict[str, list[str]] = {name: [] for name in FAMILIES}
+    def samples(self) -> dict[Metric, list[str]]:
+        samples: dict[Metric, list[str]] = {metric: [] for metric in Metric}
         with self.lock:
-            for series, value in {**self.values, **gauges}.items():
-                families[series.partition("{")[0]].append(f"{series} {value}")
-            for series, counts in self.durations.items():
-                name, _, labels = series.rstrip("}").partition("{")
-                total = 0.0
-                for bound, count in zip((*BUCKETS, "+Inf"), counts):
-                    total += count
-                    families[name].append(f'{name}_bucket{{{labels},le="{bound}"}} {total:.0f}')
-                families[name].append(f"{name}_sum{{{labels}}} {counts[-1]}")
-                families[name].append(f"{name}_count{{{labels}}} {total:.0f}")
-        text = ""
-        for name, samples in families.items():
-            prefix = "" if name.startswith("process_") else "lxc_autoscale_"
-            kind = "counter" if name.endswith("_total") else "gauge"
-            kind = "histogram" if name.endswith("_duration_seconds") else kind
-            if samples:
-                text += f"# HELP {prefix}{name} {FAMILIES[name]}\n# TYPE {prefix}{name} {kind}\n"
-                text += "".join(f"{prefix}{sample}\n" for sample in samples)
-        return text
+            for (metric, labels), count in self.counters.items():
+                samples[metric].append(f"{format_labels(**dict(labels))} {count}")
+            for (metric, labels), histogram in self.histograms.items():
+                samples[metric] += histogram.samples(**dict(labels))
+        return samples
 
 
 metrics = Metrics()
 
 
-def container_series(nodes: list[Node]) -> dict[str, float]:
-    series: dict[str, float] = {}
-    for ct in observed(configurations(nodes)):
-        label = f'container_id="{ct.vm_id}"'
-        name = json.dumps(ct.name, ensure_ascii=False)  # Prometheus has the same escapes
-        series[f"container_info{{{label},name={name}}}"] = 1
-        if ct.lock:
-            series[f'container_locked{{{label},lock="{ct.lock}"}}'] = 1
-        facts = dict(ct.uses) if ct.runs else {"last_backup": ct.uses["last_backup"]}
-        facts.update(up=None if ct.is_set("template") else int(ct.runs or 0), cores=ct.cores)
-        facts.update(memory=ct.memory, memory_mb=ct.memory // MIB)
-        facts.update(disk=ct.size("rootfs") or ct.uses.get("disk"))
-        for fact, family in FACTS.items():
-            value = facts.get(fact)
-            if value is not None:  # the kernel counts microseconds
-                series[f"{family}{{{label}}}"] = (
-                    value / 1e6 if "_seconds_total" in family else value
-                )
-    return series
+def render_own_metrics() -> str:
+    stat = (read_text("/proc/self/stat") or "").rpartition(")")[2].split()
+    virtual_bytes, resident_pages = map(int, stat[20:22])  # vsize and rss in proc(5)
+    unfinished = [operation for operation in list(operations.values()) if not operation.ended]
+    gauges = {
+        Metric.REQUESTS_IN_PROGRESS: len(connections_in(Phase.HANDLING)),
+        Metric.RUNNING_CHANGES: sum(bool(operation.began) for operation in unfinished),
+        Metric.QUEUED_CHANGES: sum(not operation.began for operation in unfinished),
+        Metric.CPU_SECONDS: time.process_time(),
+        Metric.OPEN_FDS: len(os.listdir("/proc/self/fd")) - 1,  # without that of the listing
+        Metric.MAX_FDS: resource.getrlimit(resource.RLIMIT_NOFILE)[0],
+        Metric.VIRTUAL_MEMORY: virtual_bytes,
+        Metric.RESIDENT_MEMORY: resident_pages * os.sysconf("SC_PAGE_SIZE"),
+        Metric.START_TIME: STARTED,
+    }
+    samples = metrics.samples() | {metric: [f" {value}"] for metric, value in gauges.items()}
+    python = ".".join(map(str, sys.version_info[:3]))
+    samples[Metric.BUILD_INFO] = [f"{format_labels(version=VERSION, python_version=python)} 1"]
+    return "".join(format_family(*metric.value, lines) for metric, lines in samples.items())
 
 
-def count_scaling(route: Endpoint, vm_id: int, problem: ApiError | None) -> None:
-    """Count a change of what a container is allotted, or why there was none."""
-    if not route.scales:
-        return
-    container = "unknown"  # somebody may make up any number of ids
+def render_container_metrics(observations: list[Observation]) -> str:
+    names, locks = [], []
+    for ct in (seen.ct for seen in observations):
+        names.append(f"{format_labels(container_id=ct.vm_id, name=ct.name)} 1")
+        if ct.conf.lock:
+            locks.append(f"{format_labels(container_id=ct.vm_id, lock=ct.conf.lock)} 1")
+    families = [
+        format_family("container_info", "Hostname of the container.", names),
+        format_family("container_locked", "1 while the container is locked.", locks),
+    ]
+
+    def add_family(name: str, help_text: str, values: list[tuple[str, float | None]]) -> None:
+        samples = [f"{labels} {value}" for labels, value in values if value is not None]
+        families.append(format_family(f"container_{name}", help_text, samples))
+
+    every = [(format_labels(container_id=seen.ct.vm_id), seen) for seen in observations]
+    running = [(labels, seen.usage) for labels, seen in every if seen.runs]
+    for name, help_text, value_of in CONTAINER_METRICS:
+        add_family(name, help_text, [(labels, value_of(seen)) for labels, seen in every])
+    for name, help_text, usage_of in USAGE_METRICS:
+        add_family(name, help_text, [(labels, usage_of(usage)) for labels, usage in running])
+    return "".join(families)
+
+
+FAILURE_REASONS = {
+    400: "refused",
+    403: "refused",
+    404: "not_found",
+    409: "conflict",
+    503: "unavailable",
+}
+
+
+def count_scaling(resource: str, vm_id: int, status: int) -> None:
+    """Count a request to scale cpu, ram or storage by the status of its response."""
+    container = "unknown"  # a client can make up any number of ids, and each would be a series
     with suppress(ApiError):
         container = str(vm_id) if vm_id in guests() else container
-    labels = f'container_id="{container}",resource="{route.scales}"'
-    if problem:
-        reasons = {400: "refused", 403: "refused", 404: "not_found", 409: "conflict"}
-        reason = {**reasons, 503: "unavailable"}.get(problem.status, "failed")
-        metrics.add(f'scaling_failures_total{{{labels},reason="{reason}"}}')
+    labels = {"container_id": container, "resource": resource}
+    if status == 200:
+        action = "increase" if resource == "storage" else "set"
+        metrics.count(Metric.SCALING_ACTIONS, **labels, action=action)
     else:
-        action = "increase" if route.scales == "storage" else "set"
-        metrics.add(f'scaling_actions_total{{{labels},action="{action}"}}')
-
-
-def own_series() -> dict[str, float]:
-    fields = (read_text("/proc/self/stat") or "").rpartition(")")[2].split()  # from the third
-    python = ".".join(map(str, sys.version_info[:3]))
-    unfinished = [operation for operation in list(operations.values()) if not operation.ended]
-    return {
-        f'api_build_info{{version="{VERSION}",python_version="{python}"}}': 1,
-        "api_commands_in_progress": sum(bool(operation.began) for operation in unfinished),
-        "api_commands_waiting": sum(not operation.began for operation in unfinished),
-        "api_requests_in_progress": len(connections_in(Phase.HANDLING)),
-        "process_cpu_seconds_total": time.process_time(),
-        "process_open_fds": len(os.listdir("/proc/self/fd")) - 1,
-        "process_max_fds": resource.getrlimit(resource.RLIMIT_NOFILE)[0],
-        "process_virtual_memory_bytes": int(fields[20]),
-        "process_resident_memory_bytes": int(fields[21]) * os.sysconf("SC_PAGE_SIZE"),
-        "process_start_time_seconds": STARTED,
-    }
+        reason = FAILURE_REASONS.get(status, "failed")
+        metrics.count(Metric.SCALING_FAILURES, **labels, reason=reason)
 
 
 # From a request to its endpoint: rate limit, authentication, routing
@@ -2097,7 +2427,7 @@ def handle_request(request: Request) -> Response:
     if quota.is_admitted:
         response = authenticate_and_dispatch(request, is_protected)
     else:
-        metrics.add("api_rate_limited_total")
+        metrics.count(Metric.RATE_LIMITED)
         wait = max(1, math.ceil(quota.reset_seconds))
         body = Row(
             status="error",
@@ -2215,7 +2545,7 @@ def authenticate(request: Request) -> str:
     # This takes the same time however much of a key is right.
     matches = [key for key in keys.all_keys if hmac.compare_digest(key.encode(), given.encode())]
     if not matches:
-        metrics.add("api_auth_failures_total")
+        metrics.count(Metric.AUTH_FAILURES)
         headers = {"WWW-Authenticate": 'ApiKey realm="lxc_autoscale_api"'}
         raise ApiError(401, "Missing or invalid API key", headers=headers)
     if given in keys.read_only_keys and request.method in CHANGE_METHODS:
@@ -2758,7 +3088,7 @@ class Server(ThreadingHTTPServer):
             self.threads.submit(self.process_request_thread, request, (address, 0))
             return
         access_log.add(f"{address} - - 503 0 0.0 ms: too many connections")
-        metrics.add("api_connections_refused_total")
+        metrics.count(Metric.CONNECTIONS_REFUSED)
         refusal = ApiError(503, "Too many connections; retry later").response(NOTHING_DONE)
         with suppress(OSError):
             if not config.tls:  # TLS would need a handshake first
@@ -2884,9 +3214,8 @@ class Connection(BaseRequestHandler):
         """Count, log and send a response that took so many seconds to produce."""
         method = line.method if line.method in METHODS else "other"
         path = line.path if line.path in ENDPOINTS else "unknown"
-        labels = f'method="{method}",endpoint="{path}"'
-        metrics.add(f'api_requests_total{{{labels},status="{response.status}"}}')
-        metrics.observe(f"api_request_duration_seconds{{{labels}}}", seconds)
+        metrics.count(Metric.REQUESTS, method=method, endpoint=path, status=response.status)
+        metrics.observe(Metric.REQUEST_DURATION, seconds, method=method, endpoint=path)
         body = b"" if line.method == "HEAD" else response.body
         access_log.add(
             f"{client} {line.method} {line.path[:200]} {response.status} {len(body)}"
