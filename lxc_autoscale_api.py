@@ -50,7 +50,7 @@ import threading
 import time
 from bisect import bisect_left
 from collections import OrderedDict, defaultdict, deque
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from concurrent.futures import TimeoutError as FutureTimeout
 from contextlib import contextmanager, suppress
@@ -62,7 +62,24 @@ from http.server import ThreadingHTTPServer
 from itertools import accumulate
 from queue import Empty, Full, Queue, SimpleQueue
 from socketserver import BaseRequestHandler, TCPServer
-from typing import Any, BinaryIO, NamedTuple, TypeVar, Union, overload
+from types import SimpleNamespace
+from typing import (
+    Annotated,
+    Any,
+    BinaryIO,
+    Final,
+    Generic,
+    Literal,
+    NamedTuple,
+    Optional,
+    TypedDict,
+    TypeVar,
+    Union,
+    get_args,
+    get_origin,
+    get_type_hints,
+    overload,
+)
 from urllib.parse import parse_qsl, unquote
 
 VERSION = "1.3.0"
@@ -133,9 +150,16 @@ def json_response(status: int, value: Any, headers: Headers | None = None) -> Re
     return Response(status, json.dumps(value).encode() + b"\n", headers or {})
 
 
-def success(message: str, data: Any = None) -> Response:
-    body = {"status": "success", "message": message}
-    return json_response(200, body if data is None else {**body, "data": data})
+@dataclass
+class Success(Generic[T]):
+    """What most endpoints respond with. The type of `data` appears in /openapi.json."""
+
+    message: str
+    data: T
+
+    def response(self) -> Response:
+        body = {"status": "success", "message": self.message}
+        return json_response(200, body if self.data is None else {**body, "data": self.data})
 
 
 class ApiError(Exception):
@@ -156,11 +180,12 @@ class ApiError(Exception):
         return json_response(self.status, body, self.headers or later)
 
 
-# What became of an operation that failed. Programs decide by it what to do.
-NOTHING_DONE = "nothing_done"  # everything is as it was
-INCOMPLETE = "incomplete"  # it has ended, and something was or may have been done
-RUNNING = "running"  # it has not ended yet
-UNKNOWN = "unknown"  # it may have been done, or may still go on
+# What became of a change that failed. Clients decide by it whether to retry.
+Outcome = Literal["nothing_done", "incomplete", "running", "unknown"]
+NOTHING_DONE: Final = "nothing_done"  # it is proven that everything is as it was
+INCOMPLETE: Final = "incomplete"  # it has ended, and something was or may have been done
+RUNNING: Final = "running"  # it has not ended yet
+UNKNOWN: Final = "unknown"  # it may have been done, or may still go on
 
 # Endpoints that change a container
 #
@@ -177,7 +202,6 @@ class Endpoint(NamedTuple):
     parameters: dict[str, bool]  # names, and whether each is required
     summary: str
     success: str  # what the answer says when a change is done
-    result: str = "data?:Changed"  # the fields of the answer, for /openapi.json
     scales: str = ""  # the resource that it scales, for /metrics; clients wait less long for it
     is_heavy: bool = False  # all such get three quarters of the commands that may run at once
     needs_quorum: bool = True
@@ -318,7 +342,6 @@ def delete_snapshot(change: Change, vm_id: int, snapshot_name: str) -> None:
     "POST",
     "/clone/create",
     "Cloned VM {vm_id} to new VM {new_vm_id} ({new_vm_name})",
-    result="data:Cloned",
     is_heavy=True,
 )
 def clone(
@@ -331,7 +354,7 @@ def clone(
     gateway: str = "",
     storage: str | None = None,
     full: bool | None = None,
-) -> None:
+) -> Cloned:
     """Clone a container, running or not, and start the clone."""
     source = change.ct
     if ip and "net0" not in source.conf.networks:
@@ -363,7 +386,7 @@ def clone(
         start = not address_in_use(change, new_vm_id)
     if start:
         change.power("start", new_vm_id)
-    change.data = {"vm_id": new_vm_id, "started": start}
+    return Cloned(vm_id=new_vm_id, started=start)
 
 
 def space_for(ct: Container, storage: str | None) -> dict[str, int]:
@@ -717,7 +740,7 @@ class Operation:
             if "new_vm_id" in self.route.parameters:
                 self.take_new_id()
             change.before = change.fetch_now()
-            self.route.call(change, **self.values)
+            change.data = self.route.call(change, **self.values) or {}
             problem = None
         except ApiError as raised:
             problem = raised
@@ -826,7 +849,7 @@ class Operation:
                 return ApiError(504, error, operation=self.id).response(RUNNING)
         if self.problem:
             return self.problem.response(self.outcome)
-        return success(self.route.success.format(**self.values), self.data or None)
+        return Success(self.route.success.format(**self.values), self.data or None).response()
 
 
 def finish_changes() -> None:
@@ -1129,12 +1152,12 @@ def fetch_full_pools(node: Node, needs: dict[str, int]) -> list[str]:
     return full
 
 
-last_health = -math.inf, success("")
+last_health = -math.inf, Response(503, b"", {})
 probing = threading.Lock()
 
 
-@endpoint("GET", "/health/check", result="Health")
-def check_health() -> Response:
+@endpoint("GET", "/health/check")
+def check_health() -> Annotated[Response, Health]:
     """Check whether Proxmox's commands work."""
     global last_health
     with probing:
@@ -1147,8 +1170,11 @@ def check_health() -> Response:
         except ApiError as problem:
             error = problem.error
         detail = error or f"pct list answered in {time.monotonic() - started:.2f} s"
-        body = Row(status="unhealthy" if error else "healthy", timestamp=utc(time.time()))
-        body["checks"] = {"lxc_commands": {"ok": not error, "detail": detail}}
+        body = Health(
+            status="unhealthy" if error else "healthy",
+            timestamp=utc(time.time()),
+            checks=Checks(lxc_commands=Check(ok=not error, detail=detail)),
+        )
         later = {"Retry-After": str(math.ceil(HEALTH_SECONDS))} if error else {}
         last_health = time.monotonic(), json_response(503 if error else 200, body, later)
         return last_health[1]
@@ -1157,8 +1183,8 @@ def check_health() -> Response:
 readers: dict[str, threading.Semaphore] = defaultdict(lambda: threading.Semaphore(MAX_SSH))
 
 
-@endpoint("GET", "/resource/node/status", result="data:NodeStatus")
-def show_node(node_name: str) -> Response:
+@endpoint("GET", "/resource/node/status")
+def show_node(node_name: str) -> Success[NodeStatus]:
     """Show a node's load, memory and disk."""
     nodes = {node.name: node for node in managed_nodes()}
     if node_name not in nodes:
@@ -1171,7 +1197,7 @@ def show_node(node_name: str) -> Response:
         texts = fetch_files(node, [*files, "/usr/share/perl5/PVE/pvecfg.pm"])
     finally:
         readers[node_name].release()
-    return success(f"Retrieved status for node '{node_name}'", node_status(node, *texts))
+    return Success(f"Retrieved status for node '{node_name}'", node_status(node, *texts))
 
 
 # From here on, nothing acts: it starts no process, changes no container, and writes only logs
@@ -1179,22 +1205,22 @@ def show_node(node_name: str) -> Response:
 # Endpoints that read
 
 
-@endpoint("GET", "/resource/vm/list", result="data:[Container]")
-def list_containers() -> Response:
+@endpoint("GET", "/resource/vm/list")
+def list_containers() -> Success[list[ContainerJSON]]:
     """List the containers of all nodes, with their usage."""
     observations = observe(containers_on(managed_nodes()), read_cgroups=False)
     rows = [status_of(observation) for observation in observations]
-    return success(f"Found {len(rows)} containers", rows)
+    return Success(f"Found {len(rows)} containers", rows)
 
 
-@endpoint("GET", "/resource/vm/status", result="data:ContainerStatus")
-def show_status(vm_id: int) -> Response:
+@endpoint("GET", "/resource/vm/status")
+def show_status(vm_id: int) -> Success[ContainerStatus]:
     """Show a container's state, usage and IP addresses."""
     (observation,) = observe([find(vm_id)])
-    return success(f"Retrieved status for VM {vm_id}", status_of(observation))
+    return Success(f"Retrieved status for VM {vm_id}", status_of(observation))
 
 
-def status_of(observation: Observation) -> Row:
+def status_of(observation: Observation) -> ContainerStatus:
     ct, runs, conf = observation.ct, observation.runs, observation.ct.conf
     usage = Usage._make([0] * len(Usage._fields)) if runs is False else observation.usage
     uptime = usage.uptime
@@ -1206,8 +1232,8 @@ def status_of(observation: Observation) -> Row:
     share = usage.cpu_share
     if share and conf.cores and conf.cpulimit and conf.cpulimit < conf.cores:
         share *= conf.cores / conf.cpulimit  # Proxmox reports a share of the cores
-    pressure = Row(cpu=usage.cpu_pressure, memory=usage.memory_pressure, io=usage.io_pressure)
-    return Row(
+    pressure = Pressure(cpu=usage.cpu_pressure, memory=usage.memory_pressure, io=usage.io_pressure)
+    return ContainerStatus(
         vm_id=ct.vm_id,
         lxc_id=ct.vm_id,
         node=ct.node.name,
@@ -1250,8 +1276,8 @@ def in_unit(value: float | None, unit: float) -> float | None:
     return int(rounded) if rounded.is_integer() else rounded
 
 
-@endpoint("GET", "/resource/vm/config", result="data:ContainerConfig")
-def show_config(vm_id: int) -> Response:
+@endpoint("GET", "/resource/vm/config")
+def show_config(vm_id: int) -> Success[ContainerConfig]:
     """Show a container's allocated resources, and the limits for scaling it."""
     ct = find(vm_id)
     pending = ct.conf_after_restart()
@@ -1259,7 +1285,7 @@ def show_config(vm_id: int) -> Response:
     max_cores, max_memory = config.containers.max_cores, config.containers.max_memory_mb * MIB
     max_cores = min(max_cores, cpus_of(ct.node) or max_cores)
     max_memory = min(max_memory, memory_of(ct.node) or max_memory)
-    row = Row(
+    row = ContainerConfig(
         vm_id=vm_id,
         lxc_id=vm_id,
         cores=pending.cores,
@@ -1267,27 +1293,29 @@ def show_config(vm_id: int) -> Response:
         swap_mb=pending.swap // MIB,
         disk_gb=size,
         hostname=pending.values.get("hostname"),
-        limits={
-            "cores": {"min": 1, "max": max_cores},
-            "memory_mb": {"min": 64, "max": max_memory // MIB},
-            "disk_gb": {"min": size},
-        },
+        limits=Limits(
+            cores=Range(min=1, max=max_cores),
+            memory_mb=Range(min=64, max=max_memory // MIB),
+            disk_gb=Minimum(min=size),
+        ),
         mountpoints=[
-            Row(disk=name, path=disk.path, size_gb=in_unit(disk.size, GIB), volume=disk.volume)
+            MountPoint(
+                disk=name, path=disk.path, size_gb=in_unit(disk.size, GIB), volume=disk.volume
+            )
             for name, disk in ct.conf.disks.items()
             if name != "rootfs"
         ],
     )
-    return success(f"Successfully retrieved configuration for VM {vm_id}", row)
+    return Success(f"Successfully retrieved configuration for VM {vm_id}", row)
 
 
-@endpoint("GET", "/snapshot/list", result="data:[Snapshot]")
-def list_snapshots(vm_id: int) -> Response:
+@endpoint("GET", "/snapshot/list")
+def list_snapshots(vm_id: int) -> Success[list[Snapshot]]:
     """List a container's snapshots, oldest first."""
     rows = []
     for name, snapshot in find(vm_id).snapshots().items():
         taken = to_int(snapshot.values.get("snaptime"))
-        row = Row(
+        row = Snapshot(
             name=name,
             timestamp=utc(taken) if taken else None,
             description=snapshot.values.get("description"),
@@ -1296,26 +1324,26 @@ def list_snapshots(vm_id: int) -> Response:
         )
         rows.append(row)
     rows.sort(key=lambda row: (row["timestamp"] or "", row["name"]))
-    return success(f"Found {len(rows)} snapshots for VM {vm_id}", rows)
+    return Success(f"Found {len(rows)} snapshots for VM {vm_id}", rows)
 
 
-@endpoint("GET", "/resource/cluster/status", result="data:ClusterStatus")
-def show_cluster() -> Response:
+@endpoint("GET", "/resource/cluster/status")
+def show_cluster() -> Success[ClusterStatus]:
     """Show the cluster's nodes and quorum."""
     state = cluster()
     nodes = [
-        Row(name=node.name, local=node.local, online=node.online, address=node.address)
+        ClusterNode(name=node.name, local=node.local, online=node.online, address=node.address)
         for node in sorted(state.nodes)
     ]
     if state.name is None and state.is_quorate:  # a single host has its address in /etc/hosts
         line = rf"(?m)^\s*([\w.:]+)\s(?:[^#\n]*\s)?{re.escape(nodes[0]['name'])}(?!\S)"
         found = re.search(line, read_text("/etc/hosts") or "")
         nodes[0]["address"] = found[1] if found else None
-    row = Row(cluster=state.name, quorate=state.is_quorate, nodes=nodes)
-    return success("Retrieved cluster status", row)
+    row = ClusterStatus(cluster=state.name, quorate=state.is_quorate, nodes=nodes)
+    return Success("Retrieved cluster status", row)
 
 
-def node_status(node: Node, *texts: str | None) -> Row:
+def node_status(node: Node, *texts: str | None) -> NodeStatus:
     """Return a node's status from the files that `show_node` fetches."""
     meminfo, load, uptime, stat, module = (text or "" for text in texts)
     kilobytes = parse_counters(meminfo)
@@ -1325,7 +1353,7 @@ def node_status(node: Node, *texts: str | None) -> Row:
         disk = shutil.disk_usage("/")
         report = report._replace(disk_size=disk.total, disk_used=disk.used)
     version = re.search(r"version \{\s+return '(.+)'", module)
-    return Row(
+    return NodeStatus(
         node=node.name,
         cpu_usage=in_unit(report.cpu_share, PERCENT),
         cpu_count=stat.count("\ncpu"),
@@ -1342,21 +1370,21 @@ def node_status(node: Node, *texts: str | None) -> Row:
     )
 
 
-@endpoint("GET", "/operations", result="data:[Operation]")
-def list_operations(id: str = "", vm_id: int = 0) -> Response:
+@endpoint("GET", "/operations")
+def list_operations(id: str = "", vm_id: int = 0) -> Success[list[OperationJSON]]:
     """List the last changes, newest first."""
     rows = []
     for operation in reversed(list(operations.values())):
         if id.lower() in ("", operation.id) and (vm_id or operation.vm_id) in operation.vm_ids:
             rows.append(row_of(operation))
-    return success(f"Found {len(rows)} operations", rows)
+    return Success(f"Found {len(rows)} operations", rows)
 
 
-def row_of(operation: Operation) -> Row:
+def row_of(operation: Operation) -> OperationJSON:
     with turns:  # so that these fit together
         problem = operation.problem
         state = "running" if operation.began else "waiting"
-        outcome = RUNNING if operation.began else None
+        outcome: Any = RUNNING if operation.began else None
         if operation.ended:
             state = "failed" if problem else "done"
             outcome = operation.outcome or None
@@ -1364,19 +1392,19 @@ def row_of(operation: Operation) -> Row:
             utc(operation.epoch + moment) if moment else None
             for moment in (operation.requested, operation.began, operation.ended)
         )
-        return Row(
+        return OperationJSON(
             id=operation.id,
             endpoint=operation.route.path,
             parameters=operation.values,
             client=operation.client,
             state=state,
             outcome=outcome,
-            requested=requested,
+            requested=requested or "",
             began=began,
             ended=ended,
             status=problem.status if problem else 200 if ended else None,
-            error=problem and problem.error,
-            details=problem and problem.fields.get("details"),
+            error=problem.error if problem else None,
+            details=problem.fields.get("details") if problem else None,
             warnings=operation.data.get("warnings", []),
         )
 
@@ -1384,8 +1412,8 @@ def row_of(operation: Operation) -> Row:
 scraping = threading.Lock()
 
 
-@endpoint("GET", "/metrics", result="text")
-def show_metrics() -> Response:
+@endpoint("GET", "/metrics")
+def show_metrics() -> Annotated[Response, "text/plain"]:
     """Export Prometheus metrics of the daemon and of this node's containers."""
     this_node = cluster().nodes[0]  # if /etc/pve hangs, this fails before it takes the lock
     with scraping:  # one at a time, because the rate limit does not apply
@@ -1393,13 +1421,14 @@ def show_metrics() -> Response:
     return Response(200, text.encode(), {}, "text/plain; version=0.0.4; charset=utf-8")
 
 
-@endpoint("GET", "/routes", result="Routes")
-def list_routes() -> Response:
-    """Show this list."""
-    rows = []
-    for path, route in ENDPOINTS.items():
-        rows.append(Row(endpoint=path, methods=[route.method], description=route.summary))
-    return json_response(200, {"status": "success", "routes": rows})
+@endpoint("GET", "/routes")
+def list_routes() -> Annotated[Response, Routes]:
+    """List all endpoints."""
+    routes = [
+        Route(endpoint=path, methods=[route.method], description=route.summary)
+        for path, route in ENDPOINTS.items()
+    ]
+    return json_response(200, Routes(status="success", routes=routes))
 
 
 PAGE = """<!doctype html><html lang="en"><meta charset="utf-8"><title>lxc_autoscale_api</title>
@@ -1413,8 +1442,8 @@ from a JSON object. Those in brackets are optional. Links need no key.<dl>{rows}
 """
 
 
-@endpoint("GET", "/", result="text")
-def show_page() -> Response:
+@endpoint("GET", "/")
+def show_page() -> Annotated[Response, "text/html"]:
     """Show what this is, to people who open the address in a browser."""
     rows = ""
     for path, route in ENDPOINTS.items():
@@ -2429,7 +2458,7 @@ def handle_request(request: Request) -> Response:
     else:
         metrics.count(Metric.RATE_LIMITED)
         wait = max(1, math.ceil(quota.reset_seconds))
-        body = Row(
+        body = RateLimited(
             status="error",
             error="Rate limit exceeded",
             retry_after_seconds=wait,
@@ -2568,8 +2597,8 @@ def dispatch(request: Request, key: str) -> Response:
     parameters = validate(route, sent_parameters(route, request))
     if route.method != "GET":
         return submit_change(route, parameters, request, key)
-    response: Response = route.call(**parameters)
-    return response
+    result: Success[Any] | Response = route.call(**parameters)
+    return result.response() if isinstance(result, Success) else result
 
 
 def submit_change(route: Endpoint, parameters: JSON, request: Request, key: str) -> Response:
@@ -2583,7 +2612,7 @@ def submit_change(route: Endpoint, parameters: JSON, request: Request, key: str)
     operation = operation.enqueue()
     if operation.problem or not is_async:
         return operation.wait_for_answer(request.has_disconnected)
-    body = Row(status="accepted", message=f"Accepted: {operation}", operation=operation.id)
+    body = Accepted(status="accepted", message=f"Accepted: {operation}", operation=operation.id)
     headers = {"Location": f"/operations?id={operation.id}", "Preference-Applied": "respond-async"}
     return json_response(202, body, headers)
 
@@ -2788,136 +2817,341 @@ def validate(route: Endpoint, sent: Iterable[tuple[str, Any]]) -> JSON:
     return {name: values[name] for name in known if name in values}
 
 
+# The shapes of responses
+#
+# /openapi.json is made from these types, and publishes their names without the suffix JSON. They
+# are evaluated at run time, where Python 3.9 needs Optional[X] and not X | None.
+
+Bytes = Annotated[int, "bytes"]
+Seconds = Annotated[int, "seconds"]
+Megabytes = Annotated[float, "MB"]
+Gigabytes = Annotated[float, "GB"]
+Percent = Annotated[float, "percent"]
+Timestamp = Annotated[str, "UTC"]
+
+
+class Changed(TypedDict, total=False):
+    warnings: list[str]
+
+
+class Cloned(Changed):
+    vm_id: int
+    started: bool
+
+
+class Accepted(TypedDict):
+    status: str
+    message: str
+    operation: str
+
+
+class BasicError(TypedDict):
+    status: str
+    error: str
+
+
+class Error(BasicError, total=False):
+    details: str
+    outcome: Outcome
+    operation: str
+    data: Cloned
+
+
+class RateLimited(BasicError):
+    retry_after_seconds: Seconds
+    limit: int
+    window_seconds: Seconds
+
+
+class OperationJSON(TypedDict):
+    id: str
+    endpoint: str
+    parameters: JSON
+    client: str
+    state: str
+    outcome: Optional[Outcome]
+    requested: Timestamp
+    began: Optional[Timestamp]
+    ended: Optional[Timestamp]
+    status: Optional[int]
+    error: Optional[str]
+    details: Optional[str]
+    warnings: list[str]
+
+
+class Snapshot(TypedDict):
+    name: str
+    timestamp: Optional[Timestamp]
+    description: Optional[str]
+    parent: Optional[str]
+    state: Optional[str]
+
+
+class Pressure(TypedDict):
+    cpu: Optional[Percent]
+    memory: Optional[Percent]
+    io: Optional[Percent]
+
+
+class ContainerStatus(TypedDict):
+    vm_id: int
+    lxc_id: int
+    node: str
+    name: str
+    status: Optional[str]
+    lock: Optional[str]
+    template: bool
+    onboot: bool
+    tags: list[str]
+    cores: Optional[int]
+    cpu: Optional[float]
+    cpu_usage: Optional[Percent]
+    memory: Megabytes
+    swap: Megabytes
+    memory_used: Optional[Megabytes]
+    memory_shared: Optional[Megabytes]
+    swap_used: Optional[Megabytes]
+    pressure: Optional[Pressure]
+    disk: Optional[Gigabytes]
+    disk_used: Optional[Gigabytes]
+    uptime: Optional[Seconds]
+    network_in: Optional[Bytes]
+    network_out: Optional[Bytes]
+    disk_read: Optional[Bytes]
+    disk_write: Optional[Bytes]
+    addresses: Optional[list[str]]
+    last_backup: Optional[Timestamp]
+
+
+class ContainerJSON(ContainerStatus):
+    """An item of the list of containers. Generated clients know it by a name of its own."""
+
+
+class Range(TypedDict):
+    min: int
+    max: int
+
+
+class Minimum(TypedDict):
+    min: Optional[Gigabytes]
+
+
+class Limits(TypedDict):
+    cores: Range
+    memory_mb: Range
+    disk_gb: Minimum
+
+
+class MountPoint(TypedDict):
+    disk: str
+    path: Optional[str]
+    size_gb: Optional[Gigabytes]
+    volume: str
+
+
+class ContainerConfig(TypedDict):
+    vm_id: int
+    lxc_id: int
+    cores: Optional[int]
+    memory_mb: int
+    swap_mb: int
+    disk_gb: Optional[Gigabytes]
+    hostname: Optional[str]
+    limits: Limits
+    mountpoints: list[MountPoint]
+
+
+class NodeStatus(TypedDict):
+    node: str
+    cpu_usage: Optional[Percent]
+    cpu_count: int
+    load_average: list[float]
+    memory_usage: Percent
+    memory_total: Megabytes
+    memory_used: Megabytes
+    swap_total: Megabytes
+    swap_used: Megabytes
+    disk_total: Optional[Gigabytes]
+    disk_used: Optional[Gigabytes]
+    uptime: Seconds
+    version: Optional[str]
+
+
+class ClusterNode(TypedDict):
+    name: str
+    online: bool
+    local: bool
+    address: Optional[str]
+
+
+class ClusterStatus(TypedDict):
+    cluster: Optional[str]
+    quorate: bool
+    nodes: list[ClusterNode]
+
+
+class Check(TypedDict):
+    ok: bool
+    detail: str
+
+
+class Checks(TypedDict):
+    lxc_commands: Check
+
+
+class Health(TypedDict):
+    status: str
+    timestamp: Timestamp
+    checks: Checks
+
+
+class Route(TypedDict):
+    endpoint: str
+    methods: list[str]
+    description: str
+
+
+class Routes(TypedDict):
+    status: str
+    routes: list[Route]
+
+
 # OpenAPI
 
-# The fields of answers as `name:type`: a name with `?` may be missing, a type with `?` may be null,
-# brackets mean a list.
-CONTAINER = """vm_id:integer lxc_id:integer node:text name:text status:text? lock:text?
-    template:boolean onboot:boolean tags:[text] cores:integer? cpu:number? cpu_usage:percent?
-    memory:MB swap:MB memory_used:MB? memory_shared:MB? swap_used:MB? pressure:Pressure? disk:GB?
-    disk_used:GB? uptime:seconds? network_in:bytes? network_out:bytes? disk_read:bytes?
-    disk_write:bytes? addresses:[text]? last_backup:time?"""
-SCHEMAS = {
-    "Changed": "warnings?:[text]",
-    "Cloned": "vm_id:integer started:boolean warnings?:[text]",
-    "Accepted": "status:text message:text operation:text",
-    "Snapshot": "name:text timestamp:time? description:text? parent:text? state:text?",
-    "Operation": """id:text endpoint:text parameters:object client:text state:text outcome:outcome?
-        requested:time began:time? ended:time? status:integer? error:text? details:text?
-        warnings:[text]""",
-    "Container": CONTAINER,
-    "ContainerStatus": CONTAINER,
-    "Pressure": "cpu:percent? memory:percent? io:percent?",
-    "Range": "min:integer max:integer",
-    "Minimum": "min:GB?",
-    "Limits": "cores:Range memory_mb:Range disk_gb:Minimum",
-    "MountPoint": "disk:text path:text? size_gb:GB? volume:text",
-    "ContainerConfig": """vm_id:integer lxc_id:integer cores:integer? memory_mb:integer
-        swap_mb:integer disk_gb:GB? hostname:text? limits:Limits mountpoints:[MountPoint]""",
-    "NodeStatus": """node:text cpu_usage:percent? cpu_count:integer load_average:[number]
-        memory_usage:percent memory_total:MB memory_used:MB swap_total:MB swap_used:MB
-        disk_total:GB? disk_used:GB? uptime:seconds version:text?""",
-    "ClusterNode": "name:text online:boolean local:boolean address:text?",
-    "ClusterStatus": "cluster:text? quorate:boolean nodes:[ClusterNode]",
-    "Check": "ok:boolean detail:text",
-    "Checks": "lxc_commands:Check",
-    "Health": "status:text timestamp:time checks:Checks",
-    "Routes": "status:text routes:[Route]",
-    "Route": "endpoint:text methods:[text] description:text",
-    "Error": "status:text error:text details?:text outcome?:outcome operation?:text data?:Cloned",
-    "RateLimited": """status:text error:text retry_after_seconds:seconds limit:integer
-        window_seconds:seconds""",
+SIMPLE_SCHEMAS: dict[object, JSON] = {
+    str: {"type": "string"},
+    int: {"type": "integer"},
+    float: {"type": "number"},
+    bool: {"type": "boolean"},
+    JSON: {"type": "object"},
+    Outcome: {"type": "string", "enum": get_args(Outcome)},
+    Bytes: {"type": "integer", "description": "in bytes"},
+    Seconds: {"type": "integer", "description": "in seconds"},
+    Megabytes: {"type": "number", "description": "in MB"},
+    Gigabytes: {"type": "number", "description": "in GB"},
+    Percent: {"type": "number", "description": "in percent"},
+    Timestamp: {"type": "string", "format": "date-time"},
 }
 CHANGE_HEADERS = {
-    "Prefer": "respond-async: answer 202 at once",
-    "Idempotency-Key": "a text; another request with it does nothing more",
-}
-TYPES: dict[str, JSON] = {
-    "text": {"type": "string"},
-    "outcome": {"type": "string", "enum": [NOTHING_DONE, INCOMPLETE, RUNNING, UNKNOWN]},
-    "time": {"type": "string", "format": "date-time"},
-    **{kind: {"type": kind} for kind in ("object", "boolean", "integer", "number")},
-    **{unit: {"type": "integer", "description": f"in {unit}"} for unit in ("bytes", "seconds")},
-    **{unit: {"type": "number", "description": f"in {unit}"} for unit in ("MB", "GB", "percent")},
+    "Prefer": "With respond-async, the response is 202 as soon as the request is valid.",
+    "Idempotency-Key": "A unique string. A repeated request gets the result of the first one.",
 }
 
 
-def schema_of(kind: str) -> JSON:
-    """Return the JSON Schema of a type such as `text`, `MB?` or `[Snapshot]`, or of fields."""
-    if ":" in kind:
-        fields = dict(field.split(":") for field in kind.split())
-        properties = {name.rstrip("?"): schema_of(field) for name, field in fields.items()}
-        required = [name for name in fields if not name.endswith("?")]
-        return {"type": "object", "properties": properties, "required": required}
-    if kind.endswith("?"):
-        return {"anyOf": [schema_of(kind[:-1]), {"type": "null"}]}
-    if kind.startswith("["):
-        return {"type": "array", "items": schema_of(kind[1:-1])}
-    return TYPES.get(kind) or {"$ref": f"#/components/schemas/{kind}"}
+def schema_of(kind: Any, components: JSON) -> JSON:
+    """Return the JSON Schema of a type, and add the TypedDicts that it uses to `components`."""
+    if kind in SIMPLE_SCHEMAS:
+        return SIMPLE_SCHEMAS[kind]
+    if get_origin(kind) is Union:  # Optional[X]
+        return {"anyOf": [schema_of(get_args(kind)[0], components), {"type": "null"}]}
+    if get_origin(kind) is list:
+        return {"type": "array", "items": schema_of(get_args(kind)[0], components)}
+    name = kind.__name__.removesuffix("JSON")
+    if name not in components:
+        hints = get_type_hints(kind, include_extras=True)
+        components[name] = object_schema(hints, kind.__required_keys__, components)
+    return {"$ref": f"#/components/schemas/{name}"}
 
 
-def describe(path: str, route: Endpoint) -> Row:
-
-    def response(text: str, result: str, kind: str = "application/json") -> Row:
-        return {"description": text, "content": {kind: {"schema": schema_of(result)}}}
-
-    result = "status:text message:text " * (":" in route.result) + route.result
-    kind = {"/metrics": "text/plain", "/": "text/html"}.get(path, "application/json")
-    responses = {"200": response("Done.", result, kind), "default": response("An error.", "Error")}
-    responses["429"] = response("Too many requests.", "RateLimited")
-    row = Row(summary=route.summary, responses=responses)
-    row["operationId"] = re.sub("[/.]", "_", path.strip("/")) or "page"
-    if path == "/health/check":
-        responses["503"] = response("Proxmox's commands do not work.", "Health")
-    if path in OPEN_PATHS:
-        row["security"] = [{}, {"header": []}] if path == "/metrics" else []
-    rules = {name: PARAMETERS[name] for name in route.parameters}
-    fields = {
-        name: {**rule.schema, "description": rule.description} for name, rule in rules.items()
+def object_schema(hints: JSON, required: Collection[str], components: JSON) -> JSON:
+    return {
+        "type": "object",
+        "properties": {name: schema_of(kind, components) for name, kind in hints.items()},
+        "required": [name for name in hints if name in required],
     }
-    required = [name for name, needed in route.parameters.items() if needed]
+
+
+def success_content(route: Endpoint, components: JSON) -> JSON:
+    """Describe the body of an endpoint's 200 response by the return type of its function."""
+    # Only the return type: Python 3.9 cannot evaluate the `X | None` of a parameter.
+    annotations = {"return": route.call.__annotations__["return"]}
+    stand_in = SimpleNamespace(__annotations__=annotations)
+    returns = get_type_hints(stand_in, globals(), include_extras=True)["return"]
+    if get_origin(returns) is Annotated:  # a Response, with its media type or the type of its JSON
+        body = get_args(returns)[1]
+        if isinstance(body, str):
+            return {body: {"schema": SIMPLE_SCHEMAS[str]}}
+        return {"application/json": {"schema": schema_of(body, components)}}
+    hints: JSON = {"status": str, "message": str, "data": Changed}
+    required = ["status", "message"]
+    if returns is not type(None):  # a change that returns nothing has `data` only for warnings
+        hints["data"] = get_args(returns)[0] if get_origin(returns) is Success else returns
+        required.append("data")
+    return {"application/json": {"schema": object_schema(hints, required, components)}}
+
+
+def describe_responses(route: Endpoint, components: JSON) -> JSON:
+    def response(description: str, kind: object) -> JSON:
+        content = {"application/json": {"schema": schema_of(kind, components)}}
+        return {"description": description, "content": content}
+
+    responses = {
+        "200": {"description": "Success.", "content": success_content(route, components)},
+        "429": response("Rate limit exceeded.", RateLimited),
+        "default": response("An error.", Error),
+    }
+    if route.method in CHANGE_METHODS:
+        responses["202"] = response("Accepted; poll /operations for the result.", Accepted)
+    if route.path == "/health/check":
+        responses["503"] = response("pct does not work.", Health)
+    return responses
+
+
+def describe_endpoint(path: str, route: Endpoint, components: JSON) -> JSON:
+    schemas = {
+        name: {**PARAMETERS[name].schema, "description": PARAMETERS[name].description}
+        for name in route.parameters
+    }
+    required = [name for name, is_required in route.parameters.items() if is_required]
+    operation: JSON = {
+        "operationId": re.sub("[/.]", "_", path.strip("/")) or "page",
+        "summary": route.summary,
+        "parameters": [],
+        "responses": describe_responses(route, components),
+    }
+    if path in OPEN_PATHS:
+        operation["security"] = [{}, {"header": []}] if path == "/metrics" else []
     if route.method == "POST":
-        # Some pages send this as it is: an id that nobody has, and no value that nobody typed.
-        example = dict.fromkeys(required) | {"vm_id": 999999}
-        body = Row(type="object", properties=fields, required=required, examples=[example])
-        body["additionalProperties"] = False
-        content = {"schema": body, "example": example}
-        row["requestBody"] = {"required": True, "content": {"application/json": content}}
-        fields = {}
-    row["parameters"] = [
-        {
-            "name": name,
-            "in": "query",
-            "required": name in required,
-            "description": schema["description"],
-            "schema": schema,
+        # Swagger UI and others send the example as it is, so it must not change a real container.
+        example = dict.fromkeys(required) | {"vm_id": MAX_ID}
+        body = {
+            "type": "object",
+            "properties": schemas,
+            "required": required,
+            "additionalProperties": False,
+            "examples": [example],
         }
-        for name, schema in fields.items()
-    ]
-    if route.method != "GET":
-        responses["202"] = response("It waits.", "Accepted")
-        for name, text in CHANGE_HEADERS.items():
-            schema = {"type": "string", "default": ""}
-            row["parameters"] += [
-                {"name": name, "in": "header", "description": text, "schema": schema}
-            ]
-    return row
+        content = {"application/json": {"schema": body, "example": example}}
+        operation["requestBody"] = {"required": True, "content": content}
+    else:
+        for name, schema in schemas.items():
+            parameter = {"name": name, "in": "query", "required": name in required}
+            description = schema["description"]
+            operation["parameters"] += [{**parameter, "description": description, "schema": schema}]
+    if route.method in CHANGE_METHODS:
+        for name, description in CHANGE_HEADERS.items():
+            header = {"name": name, "in": "header", "description": description}
+            operation["parameters"] += [{**header, "schema": {"type": "string", "default": ""}}]
+    return operation
 
 
-@endpoint("GET", "/openapi.json", result="object")
-def show_openapi() -> Response:
-    """Show this API's description in OpenAPI 3.1."""
-    # A key in the query works, too, but ends up in the logs of proxies.
+@endpoint("GET", "/openapi.json")
+def show_openapi() -> Annotated[Response, JSON]:
+    """Describe this API in OpenAPI 3.1."""
+    components: JSON = {}
+    paths = {
+        path: {route.method.lower(): describe_endpoint(path, route, components)}
+        for path, route in ENDPOINTS.items()
+    }
+    # A key in the query works too, but is not advertised: it ends up in the logs of proxies.
     key = {"type": "apiKey", "in": "header", "name": "X-API-Key"}
-    schemas = {name: schema_of(fields) for name, fields in SCHEMAS.items()}
-    paths = {path: {row.method.lower(): describe(path, row)} for path, row in ENDPOINTS.items()}
     document = {
         "openapi": "3.1.0",
         "info": {"title": "lxc_autoscale_api", "version": VERSION},
-        "servers": [{"url": "."}],  # also behind a proxy that adds a folder
+        "servers": [{"url": "."}],  # also correct behind a proxy that adds a path prefix
         "security": [{"header": []}],
         "paths": paths,
-        "components": {"securitySchemes": {"header": key}, "schemas": schemas},
+        "components": {"securitySchemes": {"header": key}, "schemas": components},
     }
     return json_response(200, document)
 
