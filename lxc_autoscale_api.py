@@ -50,7 +50,7 @@ import threading
 import time
 from bisect import bisect_left
 from collections import OrderedDict, defaultdict, deque
-from collections.abc import Callable, Collection, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from concurrent.futures import TimeoutError as FutureTimeout
 from contextlib import contextmanager, suppress
@@ -118,17 +118,11 @@ GIB = 1 << 30
 PERCENT = 0.01
 T = TypeVar("T")
 JSON = dict[str, Any]  # a JSON object
-Row = JSON
 IPAddress = Union[ipaddress.IPv4Address, ipaddress.IPv6Address]
 Headers = dict[str, str]  # those of a request have lowercase names
 Containers = dict[int, "Container"]  # by id
 
-# What the daemon knows while it runs
-
 log = logging.getLogger("lxc_autoscale_api")
-operations: dict[str, Operation] = {}  # the last ones by id, the newest at the end
-turns = threading.Condition()  # guards them; notified when one may have got its turn
-stopping = threading.Event()  # the daemon stops: nothing more begins
 STARTED = time.time()
 
 # Responses
@@ -163,22 +157,34 @@ class Success(Generic[T]):
 
 
 class ApiError(Exception):
-    """Why a request fails. `fields` are added to the JSON object that the client gets."""
+    """Why a request fails. The message names the cause and, where it is certain, the way out."""
 
-    def __init__(self, status: int, error: str, headers: Any = None, **fields: Any) -> None:
-        super().__init__(error)
+    def __init__(
+        self, status: int, message: str, details: str | None = None, headers: Headers | None = None
+    ) -> None:
+        super().__init__(message)
         self.status = status
-        self.error = error
+        self.message = message
+        self.details = details
         self.headers = headers
-        self.fields = fields
 
-    def response(self, outcome: str | None = None) -> Response:
-        body = {"status": "error", "error": self.error, **self.fields}
+    def body(self, outcome: Outcome | None = None) -> Error:
+        body = Error(status="error", error=self.message)
+        if self.details is not None:
+            body["details"] = self.details
         if outcome:
             body["outcome"] = outcome
-        later = {"Retry-After": "30"} if self.status == 503 else {}
-        return json_response(self.status, body, self.headers or later)
+        return body
 
+    def response(self, outcome: Outcome | None = None) -> Response:
+        return error_response(self.status, self.body(outcome), self.headers)
+
+
+def error_response(status: int, body: Error, headers: Headers | None = None) -> Response:
+    return json_response(status, body, {"Retry-After": "30"} if status == 503 else headers)
+
+
+INTERNAL_ERROR = ApiError(500, "Internal error; see the daemon's error log")
 
 # What became of a change that failed. Clients decide by it whether to retry.
 Outcome = Literal["nothing_done", "incomplete", "running", "unknown"]
@@ -195,34 +201,53 @@ UNKNOWN: Final = "unknown"  # it may have been done, or may still go on
 # failure is called "nothing_done", and programs repeat it.
 
 
+def check_change(vm_id: int, cores: int = 0, memory: int = 0, swap: int = 0, **_: object) -> None:
+    """Refuse a change that the `containers` section of the configuration forbids."""
+    rules = config.containers
+    if vm_id in rules.protected:
+        raise ApiError(403, f"VM {vm_id} is protected (containers.protected)")
+    if rules.allowed and vm_id not in rules.allowed:
+        raise ApiError(403, f"VM {vm_id} may not be changed: it is not in containers.allowed")
+    if cores > rules.max_cores:
+        raise ApiError(400, f"Invalid cores: at most {rules.max_cores} (containers.max_cores)")
+    if max(memory, swap) > rules.max_memory_mb:
+        name = "memory" if memory > rules.max_memory_mb else "swap"
+        limit = f"at most {rules.max_memory_mb} (containers.max_memory_mb)"
+        raise ApiError(400, f"Invalid {name}: {limit}")
+
+
 class Endpoint(NamedTuple):
     method: str
     path: str
     call: Callable[..., Any]
     parameters: dict[str, bool]  # names, and whether each is required
     summary: str
-    success: str  # what the answer says when a change is done
-    scales: str = ""  # the resource that it scales, for /metrics; clients wait less long for it
-    is_heavy: bool = False  # all such get three quarters of the commands that may run at once
+    # The rest is for endpoints that change a container.
+    success: str  # the message of a success; it may name parameters
+    check: Callable[..., None] = check_change  # called on arrival, and again when its turn comes
+    scales: str = ""  # the resource that it scales, for /metrics; such changes are quick
+    is_heavy: bool = False  # heavy changes share three quarters of proxmox.max_commands
     needs_quorum: bool = True
 
 
 ENDPOINTS: dict[str, Endpoint] = {}
 
 
-def endpoint(method: str, path: str, success: str = "", **more: Any) -> Callable[[T], T]:
-    """Register a function for a path; its parameters are those of the request."""
+def endpoint(method: str, path: str, success: str = "", **options: Any) -> Callable[[T], T]:
+    """Register a function for a path. Its parameters are the request's, its docstring is shown."""
 
-    def add(function: Any) -> Any:
+    def register(function: Any) -> Any:
         known = inspect.signature(function).parameters.items()
         names = {name: value.default is value.empty for name, value in known if name != "change"}
+        # A misspelt name must fail now, and not after a container has been changed.
+        success.format(**names)
         summary = function.__doc__.partition("\n")[0]
-        new = Endpoint(method, path, function, names, summary, success, **more)
+        new = Endpoint(method, path, function, names, summary, success, **options)
         ENDPOINTS[path] = new
-        ENDPOINTS[path.replace("/resource/vm/", "/resource/lxc/")] = new  # clients may say lxc
+        ENDPOINTS[path.replace("/resource/vm/", "/resource/lxc/")] = new
         return function
 
-    return add
+    return register
 
 
 @endpoint("POST", "/scale/cores", "CPU cores set to {cores} for VM {vm_id}", scales="cpu")
@@ -291,11 +316,16 @@ def grow_disk(
     new_size = f"+{disk_size}G"
     if current_size:  # an absolute size: a repeated request cannot grow it twice
         new_size = f"{wanted // 1024}K" if wanted % GIB else f"{wanted // GIB}G"
-    step = change.pct("resize", disk, new_size)
+    try:
+        step = change.pct("resize", disk, new_size)
+    except ApiError as error:
+        if "already at specified size" in error.message:  # an earlier resize was interrupted
+            change.repairs.append(f"pct resize {vm_id} {disk} +1G")
+        raise
     # pct resize may end with 0 although it failed.
     if any(map(NOT_GROWN.search, step.lines)):
-        error = f"The file system on {disk} of VM {vm_id} did not follow its volume"
-        raise ApiError(500, error, details=step.printed)
+        message = f"The volume {disk} of VM {vm_id} has grown, but its file system has not"
+        raise ApiError(500, message, details=step.printed)
     if (change.fetch_now()[vm_id].conf.size(disk) or 0) < wanted:
         raise explain(step, f"The {disk} of VM {vm_id} has not grown")
 
@@ -324,7 +354,7 @@ def roll_back(change: Change, vm_id: int, snapshot_name: str) -> None:
     with stopped_by_ha(change):
         step = change.pct("rollback", snapshot_name, start=change.ct.runs or None)
         if change.ct.runs:  # pct may end with 0 although the start failed
-            change.wait_until(vm_id, True, step)
+            wait_until(change, vm_id, True, step)
 
 
 @endpoint(
@@ -338,17 +368,30 @@ def delete_snapshot(change: Change, vm_id: int, snapshot_name: str) -> None:
     change.pct("delsnapshot", snapshot_name)
 
 
+def check_clone(
+    vm_id: int, new_vm_id: int = 0, ip: str = "dhcp", gateway: str = "", **_: object
+) -> None:
+    if new_vm_id == vm_id:
+        raise ApiError(400, "Invalid new_vm_id: must differ from vm_id")
+    if gateway and (ip == "dhcp" or (":" in ip) != (":" in gateway)):
+        raise ApiError(400, "Invalid gateway: it requires a static ip of the same IP version")
+    check_change(vm_id)
+    if new_vm_id:
+        check_change(new_vm_id)
+
+
 @endpoint(
     "POST",
     "/clone/create",
     "Cloned VM {vm_id} to new VM {new_vm_id} ({new_vm_name})",
+    check=check_clone,
     is_heavy=True,
 )
 def clone(
     change: Change,
     vm_id: int,
     new_vm_name: str,
-    new_vm_id: int = 0,  # a free one is chosen before
+    new_vm_id: int = 0,  # if it is not given, the queue reserves one of `free_ids`
     start: bool | None = None,
     ip: str = "",
     gateway: str = "",
@@ -357,6 +400,8 @@ def clone(
 ) -> Cloned:
     """Clone a container, running or not, and start the clone."""
     source = change.ct
+    if new_vm_id in guests():
+        raise ApiError(409, f"The id {new_vm_id} is already in use")
     if ip and "net0" not in source.conf.networks:
         raise ApiError(409, f"VM {vm_id} has no net0 that could get an address")
     if source.runs and full is False:
@@ -385,8 +430,18 @@ def clone(
     if start is None:
         start = not address_in_use(change, new_vm_id)
     if start:
-        change.power("start", new_vm_id)
+        set_power(change, "start", new_vm_id)
     return Cloned(vm_id=new_vm_id, started=start)
+
+
+def free_ids() -> Iterator[int]:
+    """Return the ids for a new clone, the lowest first: allowed, and free in the cluster."""
+    taken = {*guests(), *config.containers.protected}
+    found = re.search(r"(?m)^next-id:(.*)", read_pve("datacenter.cfg"))
+    limits = parse_properties(found[1].strip() if found else "")
+    low, high = to_int(limits.get("lower")), to_int(limits.get("upper"))
+    ids = sorted(config.containers.allowed) or range(low or 100, high or 1000000)
+    return (vm_id for vm_id in ids if vm_id not in taken)
 
 
 def space_for(ct: Container, storage: str | None) -> dict[str, int]:
@@ -401,23 +456,25 @@ def space_for(ct: Container, storage: str | None) -> dict[str, int]:
     return needs
 
 
+TEMPORARY_SNAPSHOT = "autoscale_clone_"  # and eight random digits
+
+
 @contextmanager
 def snapshot_if_running(change: Change) -> Iterator[str | None]:
-    """Return the name of a snapshot to clone a running container from; it is removed again."""
+    """Yield the name of a temporary snapshot: Proxmox clones a running container only from one."""
     if not change.ct.runs:
         yield None
         return
-    change.temporary_snapshot = "autoscale_clone_" + os.urandom(4).hex()
-    change.pct("snapshot", change.temporary_snapshot)
+    name = TEMPORARY_SNAPSHOT + os.urandom(4).hex()
+    created = change.pct("snapshot", name)
     try:
-        yield change.temporary_snapshot
+        yield name
     finally:
         try:
-            change.pct("delsnapshot", change.temporary_snapshot)
-            change.steps = change.steps[1:-1]  # nothing remains of the first and the last one
-            change.temporary_snapshot = ""
-        except ApiError as problem:
-            change.warnings += [problem.error, *change.advice(change.fetch_now())]
+            deleted = change.pct("delsnapshot", name)
+            change.forget(created, deleted)
+        except ApiError as error:
+            change.warnings += [error.message, *change.advice(change.fetch_now())]
 
 
 def set_address(change: Change, vm_id: int, ip: str, gateway: str) -> None:
@@ -462,69 +519,172 @@ def delete_clone(change: Change, vm_id: int) -> None:
 @endpoint("POST", "/power/start", "Started VM {vm_id}")
 def start_container(change: Change, vm_id: int) -> None:
     """Start a container."""
-    change.power("start", vm_id)
+    set_power(change, "start", vm_id)
 
 
 @endpoint("POST", "/power/stop", "Stopped VM {vm_id}", needs_quorum=False)
 def stop_container(change: Change, vm_id: int) -> None:
     """Stop a container at once."""
-    change.power("stop", vm_id)
+    set_power(change, "stop", vm_id)
 
 
 @endpoint("POST", "/power/shutdown", "Shut down VM {vm_id}", needs_quorum=False)
 def shut_down_container(change: Change, vm_id: int, timeout: int = 60) -> None:
     """Let a container shut itself down."""
-    change.power("shutdown", vm_id, timeout=timeout, forceStop=False)
+    set_power(change, "shutdown", vm_id, timeout=timeout, forceStop=False)
 
 
 @endpoint("POST", "/power/reboot", "Rebooted VM {vm_id}")
 def reboot_container(change: Change, vm_id: int, timeout: int = 60) -> None:
     """Let a container shut down, or kill it after the timeout, and start it."""
-    change.ct.refuse_if_locked("mounted")  # pct would stop it, and then could not start it
+    change.ct.refuse_if_locked(harmless="mounted")  # pct would stop it, and then could not start it
     step = change.pct("reboot", timeout=timeout)
-    change.wait_until(vm_id, True, step)
+    wait_until(change, vm_id, True, step)
 
 
-# The work on a container
+# Starting and stopping, with and without Proxmox HA
+
+
+def set_power(change: Change, command: str, vm_id: int, **options: Any) -> None:
+    """Start or stop a container. If it is in that state already, that is only a warning."""
+    runs = command == "start"
+    if ha_state(vm_id):
+        if not set_power_through_ha(change, vm_id, runs, options.get("timeout", 0)):
+            change.warn(f"VM {vm_id} is already {'running' if runs else 'stopped'}")
+        return
+    ct = change.fetch_now()[vm_id]
+    if ct.runs == runs:
+        lock = f" and locked ({ct.conf.lock})" if ct.conf.lock else ""
+        change.warn(f"VM {vm_id} is already {'running' if runs else 'stopped'}{lock}")
+        return
+    try:
+        step = change.pct(command, vm_id=vm_id, **options)
+        wait_until(change, vm_id, runs, step)
+    except ApiError as error:
+        if change.fetch_now()[vm_id].runs == runs:  # somebody else was quicker
+            change.warn(error.message)
+        elif HAS_RUN.search(error.message):  # an OCI image that runs a job
+            message = f"VM {vm_id} started, and exited at once"
+            raise ApiError(500, message, error.details) from None
+        else:
+            raise
+
+
+def wait_until(change: Change, vm_id: int, runs: bool, step: Step) -> None:
+    """Wait until a container is running or stopped: pct may exit 0 although it is not."""
+    seconds = HA_SECONDS if "Requesting HA" in step.printed else STATE_SECONDS
+    deadline = time.monotonic() + seconds
+    while change.fetch_now()[vm_id].runs != runs:
+        if time.monotonic() > deadline:
+            state = "not running" if runs else "still running"
+            message = f"pct exited 0, but VM {vm_id} is {state} after {seconds} s"
+            raise ApiError(500, message, step.printed)
+        time.sleep(1)
+
+
+# In these states of a service, HA drops a request to stop it.
+HA_BUSY = ("freeze", "migrate", "relocate", "request_start_balance", "fence", "recovery")
+
+
+def set_power_through_ha(
+    change: Change, vm_id: int, runs: bool, timeout: int = 0, may_refuse: bool = True
+) -> bool:
+    """Make Proxmox HA start or stop a container, and wait until it has settled in that state.
+
+    A `timeout` of 0 is a hard stop. Return whether a request was necessary.
+    """
+    goal = "started" if runs else "stopped"
+    deadline = time.monotonic() + HA_SECONDS + timeout
+    is_requested = False
+    while True:
+        ha = ha_state(vm_id) or HAState("", "", has_request=True)  # HA let go of it: only wait
+        ct = change.fetch_now()[vm_id]
+        if ha.wanted == ha.state == goal and not ha.has_request and ct.runs == runs:
+            return is_requested
+        if ha.state == "error":
+            way_out = f"ha-manager set ct:{vm_id} --state disabled"
+            raise ApiError(409, f"VM {vm_id} is in HA state error; to clear it, run: {way_out}")
+        if may_refuse and not is_requested:
+            # HA would fail on a locked container, and then put it in state error.
+            ct.refuse_if_locked(harmless=None if timeout else "mounted")
+            if ha.state in HA_BUSY:
+                raise ApiError(503, f"VM {vm_id} is in HA state {ha.state}; retry later")
+        if time.monotonic() > deadline:
+            raise ApiError(500, f"Proxmox HA has not {goal} VM {vm_id} in time (state {ha.state})")
+        # Only one request is sent, so that an administrator who overrules it wins.
+        if not is_requested and ha.wanted != goal and not ha.has_request:
+            if runs:
+                change.run(["ha-manager", "set", f"ct:{vm_id}", "--state", "started"])
+            else:
+                change.run(["ha-manager", "crm-command", "stop", f"ct:{vm_id}", str(timeout)])
+            is_requested = True
+        change.set_busy(False)
+        time.sleep(1)
+
+
+@contextmanager
+def stopped_by_ha(change: Change) -> Iterator[None]:
+    """Keep a container stopped in Proxmox HA, which would start it in the middle of a rollback."""
+    vm_id = change.vm_id
+    ha = ha_state(vm_id)
+    if not ha or not (change.ct.runs or "started" in (ha.wanted, ha.state)):
+        yield
+        return
+    change.ct.refuse_if_locked()  # pct would refuse too, but only after HA has stopped it
+    try:
+        set_power_through_ha(change, vm_id, runs=False)
+        yield
+    finally:
+        if change.has_begun:
+            restart = f"ha-manager set ct:{vm_id} --state started"
+            change.repairs.append(restart)
+            if not change.fetch_now()[vm_id].conf.lock:
+                set_power_through_ha(change, vm_id, runs=True, may_refuse=False)
+                change.repairs.remove(restart)
+
+
+# A change: the work on a container
+
+
+class Result(NamedTuple):
+    """How a change ended."""
+
+    status: int
+    error: Error | None = None  # the body of the response to a failure
+    data: Cloned | None = None  # what the endpoint returned
+    warnings: Sequence[str] = ()
+
+    @property
+    def outcome(self) -> Outcome | None:
+        return self.error["outcome"] if self.error else None
+
+
+def failure(error: ApiError, outcome: Outcome) -> Result:
+    return Result(error.status, error.body(outcome))
 
 
 class Change:
-    """The work on a container: its commands, and what was there before."""
+    """What an endpoint works with: it runs commands, and remembers them for the outcome rule."""
 
-    def __init__(self, operation: Operation) -> None:
-        self.operation = operation
-        self.vm_id = operation.vm_id
-        self.vm_ids = operation.vm_ids  # the same list, which gets the id of a clone
-        self.node = Node("")  # set when its turn has come
-        self.before: Containers = {}
-        self.steps: list[Step] = []  # its commands, without what has been undone
-        self.temporary_snapshot = ""
+    def __init__(self, vm_id: int, before: Containers, set_busy: Callable[[bool], None]) -> None:
+        self.vm_id = vm_id
+        self.before = before  # the container and, for a clone, the new one
+        self.ct = before[vm_id]
+        self.node = self.ct.node  # it follows a container that migrates
+        self.set_busy = set_busy  # tells the queue that a command begins, or that it only waits
+        self.steps: list[Step] = []  # the commands that were started and not undone
         self.warnings: list[str] = []
-        self.data: Row = {}
+        self.repairs: list[str] = []  # commands for an administrator if the change fails now
 
     @property
-    def ct(self) -> Container:
-        """The container as it was before."""
-        return self.before[self.vm_id]
+    def has_begun(self) -> bool:
+        return bool(self.steps)
 
     def warn(self, text: str) -> None:
         self.warnings.append(text)
 
-    def fetch_now(self) -> Containers:
-        """Return its containers as they are now, and follow them to another node."""
-        latest = time.monotonic() + FILE_SECONDS
-        while True:
-            with suppress(ApiError):
-                self.node = find(self.vm_id).node
-            try:
-                return fetch_containers(self.node, self.vm_ids)
-            except ApiError:
-                if not self.steps or time.monotonic() > latest:
-                    raise
-            time.sleep(1)  # one failed look does not end what has begun
-
-    def pct(self, command: str, *arguments: Any, vm_id: int = 0, **options: Any) -> Step:
-        """Run `pct COMMAND ID ARGUMENTS --OPTION VALUE`, without options that are None."""
+    def pct(self, command: str, *arguments: object, vm_id: int = 0, **options: object) -> Step:
+        """Run `pct COMMAND ID ARGUMENTS --OPTION VALUE`, without the options that are None."""
         words = ["pct", command, vm_id or self.vm_id, *arguments]
         for name, value in options.items():
             if value is not None:
@@ -532,333 +692,312 @@ class Change:
         return self.run([str(word) for word in words])
 
     def run(self, argv: list[str]) -> Step:
-        """Run a command on the container's node, however long it takes; ApiError if it fails."""
-        self.steps.append(Step(argv))  # this remains if the result is unknown
-        self.operation.busy_since = time.monotonic()
+        """Run a command on the container's node, however long it takes; raise if it fails."""
+        self.set_busy(True)
         try:
-            step = self.steps[-1] = run_on(self.node, argv)
-        except ApiError as problem:
-            if problem.status == 503:  # it was not started
-                self.steps.pop()
+            step = run_on(self.node, argv)
+        except ResultUnknown:
+            self.steps.append(Step(argv))
             raise
+        self.steps.append(step)
         if step.exit:
             raise explain(step)
-        # All that a command prints on stderr beside a success is a warning.
+        # Everything that a successful command prints on stderr is a warning.
         self.warnings += [line for line in step.out if WARNING.match(line)] + step.err
         return step
 
-    def power(self, command: str, vm_id: int, **options: Any) -> None:
-        """Start or stop a container, unless that is done already or by somebody else."""
-        runs = command == "start"
-        if ha_state(vm_id):
-            return self.ask_ha_and_wait(vm_id, runs, options.get("timeout", 0))
-        ct = self.fetch_now()[vm_id]
-        if ct.runs == runs:
-            return self.warn(f"There was nothing to do: {ct}")
-        try:
-            step = self.pct(command, vm_id=vm_id, **options)
-            self.wait_until(vm_id, runs, step)
-        except ApiError as problem:
-            if self.fetch_now()[vm_id].runs == runs:
-                return self.warn(problem.error)
-            if HAS_RUN.search(problem.error):  # an image that runs a job
-                problem.status = 500
-                problem.error = f"VM {vm_id} has run, and has ended at once"
-            raise
+    def forget(self, *steps: Step) -> None:
+        """Leave steps that have undone each other out of the outcome."""
+        self.steps = [step for step in self.steps if step not in steps]
 
-    def wait_until(self, vm_id: int, runs: bool, step: Step) -> None:
-        """Wait until a container runs, or does not, after a command that ended with 0."""
-        seconds = HA_SECONDS if "Requesting HA" in step.printed else STATE_SECONDS
-        latest = time.monotonic() + seconds
-        while self.fetch_now()[vm_id].runs != runs:
-            if time.monotonic() > latest:
-                state = "does not run" if runs else "still runs"
-                error = f"pct ended with 0, and after {seconds} s VM {vm_id} {state}"
-                raise ApiError(500, error, details=step.printed)
-            time.sleep(1)
-
-    def ask_ha_and_wait(self, vm_id: int, runs: bool, timeout: int = 0) -> None:
-        """Let Proxmox HA start or stop a container, and wait until it is at rest in that state."""
-        goal = "started" if runs else "stopped"
-        request = f"ha-manager crm-command stop ct:{vm_id} {timeout}"
-        if runs:
-            request = f"ha-manager set ct:{vm_id} --state started"
-        latest = time.monotonic() + HA_SECONDS + timeout
+    def fetch_now(self) -> Containers:
+        """Return its containers as they are now."""
+        deadline = time.monotonic() + FILE_SECONDS
         while True:
-            wanted, state, has_request = ha_state(vm_id) or ("", "", True)  # no HA: ask nothing
-            ct = self.fetch_now()[vm_id]
-            if wanted == state == goal and not has_request and ct.runs == runs:
-                return None if self.steps else self.warn(f"HA had {goal} it already")
-            if not self.steps:  # HA would fail, and give the container up
-                ct.refuse_if_locked("" if timeout else "mounted")
-            if state == "error" or (state in HA_MOVES and not self.steps):
-                status = 409 if state == "error" else 503
-                raise ApiError(status, f"Proxmox HA takes no request for VM {vm_id} ({state})")
-            if time.monotonic() > latest:
-                raise ApiError(500, f"Proxmox HA has not {goal} VM {vm_id} ({state})")
-            if request and wanted != goal and not has_request:
-                self.run(request.split())
-                request = ""  # only once: a person may overrule it
-            with turns:  # other containers may be changed meanwhile
-                self.operation.busy_since = 0
-                turns.notify_all()
-            time.sleep(1)
+            with suppress(ApiError):
+                self.node = find(self.vm_id).node
+            try:
+                return fetch_containers(self.node, list(self.before))
+            except ApiError:
+                if not self.has_begun or time.monotonic() > deadline:
+                    raise
+            time.sleep(1)  # one failed read must not end a change that has begun
 
-    def conclude(self, problem: ApiError) -> str:
-        """Return what became of it after a ApiError, and add to that what is known."""
+    def apply(self, endpoint: Callable[..., Cloned | None], parameters: JSON) -> Result:
+        try:
+            result = Result(200, data=endpoint(self, **parameters))
+        except ApiError as error:
+            result = self.conclude(error)
+        return result._replace(warnings=list(dict.fromkeys(self.warnings)))
+
+    def conclude(self, error: ApiError) -> Result:
+        """Find out what became of the containers after an error."""
         now: Containers = {}
-        if self.steps:
+        if self.has_begun:
             with suppress(ApiError):
                 now = self.fetch_now()
         outcome = outcome_of(self.steps, self.before, now)
         if outcome == NOTHING_DONE:
-            if problem.status == 404 and now and now[self.vm_id].node != self.ct.node:
-                problem.status = 503
-                problem.error = f"VM {self.vm_id} moves to another node"
-            return outcome
-        for vm_id in self.vm_ids[1:]:  # a clone that remains
-            if not now or now[vm_id].text:
-                problem.fields["data"] = {"vm_id": vm_id, "started": bool(now and now[vm_id].runs)}
+            if error.status == 404 and self.node.name != self.ct.node.name:
+                message = f"VM {self.vm_id} has migrated to another node; retry"
+                return failure(ApiError(503, message, error.details), outcome)
+            return failure(error, outcome)
+
+        body = error.body(outcome)
         facts = [*map(str, self.steps), *map(str, now.values()), *self.warnings]
-        details = [problem.fields.get("details"), *facts, *self.advice(now)]
-        problem.fields["details"] = "\n".join(filter(None, details))
-        if problem.status not in (409, 504):
-            problem.status = 500  # a 503 would have Retry-After, which would repeat the first steps
-        return outcome
+        body["details"] = "\n".join(filter(None, [error.details, *facts, *self.advice(now)]))
+        for vm_id in self.before.keys() - {self.vm_id}:
+            if not now or now[vm_id].text:  # a clone remains, or may remain
+                body["data"] = Cloned(vm_id=vm_id, started=bool(now and now[vm_id].runs))
+        # Other statuses promise that nothing was done, and 503 would make clients retry.
+        return Result(error.status if error.status in (409, 504) else 500, body)
 
     def advice(self, now: Containers) -> list[str]:
-        """Return what a person has to do about what this change left."""
-        lines = []
+        """Return what an administrator has to do about what this change left behind."""
+        commands = []
         for vm_id, ct in now.items():
             if ct.conf.lock and ct.conf.lock != self.before[vm_id].conf.lock:
-                lines.append(f"pct unlock {vm_id}, then repeat what was cut off")
-        commands = [step.argv[1] for step in self.steps]
-        if self.operation.route.is_heavy and "crm-command" in commands and "set" not in commands:
-            # HA has stopped it for a rollback.
-            lines.append(f"ha-manager set ct:{self.vm_id} --state started")
-        if self.steps and "already at specified size" in self.steps[-1].printed:
-            # An earlier growth was cut off.
-            lines.append(f"pct resize {self.vm_id} {self.steps[-1].argv[3]} +1G")
-        if now and self.temporary_snapshot in now[self.vm_id].snapshots():
-            lines.append(f"pct delsnapshot {self.vm_id} {self.temporary_snapshot}")
-        where = f"If no task of VM {self.vm_id} runs, on node '{self.node.name}'"
-        return [f"{where}: {'; '.join(lines)}"] if lines else []
+                commands.append(f"pct unlock {vm_id}, then repeat the interrupted command")
+            for name in ct.snapshots().keys() - self.before[vm_id].snapshots().keys():
+                if name.startswith(TEMPORARY_SNAPSHOT):
+                    commands.append(f"pct delsnapshot {vm_id} {name}")
+        commands += self.repairs
+        where = f"If no task of VM {self.vm_id} is running, run on node '{self.node.name}'"
+        return [f"{where}: {'; '.join(commands)}"] if commands else []
 
 
-HA_MOVES = ("freeze", "migrate", "relocate", "request_start_balance", "fence", "recovery")
-
-
-@contextmanager
-def stopped_by_ha(change: Change) -> Iterator[None]:
-    """Let Proxmox HA stop a container: it would start it in the middle of a rollback."""
-    ha = ha_state(change.vm_id)
-    must_stop = ha and (
-        change.ct.runs or "started" in (ha.wanted, ha.state)
-    )  # or HA is about to start it
-    try:
-        if must_stop:
-            change.ct.refuse_if_locked()  # as pct would, when HA has stopped it
-            change.ask_ha_and_wait(change.vm_id, runs=False)
-        yield
-    finally:
-        if must_stop and change.steps and not change.fetch_now()[change.vm_id].conf.lock:
-            change.ask_ha_and_wait(change.vm_id, runs=True)
-
-
-# What a client asked for: when it begins, who waits for it, and the answer
+# The queue of operations: when a change begins, and who waits for it
 
 
 class Operation:
-    """A client's request for a change; it goes on if its client leaves or waits no longer."""
+    """A client's request for a change. It goes on if its client disconnects or times out.
 
-    def __init__(self, route: Endpoint, values: Row, client: str, key: str = "") -> None:
+    Only the queue changes an operation, under its lock.
+    """
+
+    def __init__(self, route: Endpoint, parameters: JSON, client: str, key: str) -> None:
         self.id = os.urandom(8).hex()
         self.route = route
+        self.parameters = parameters  # as they were sent
         self.client = client  # its address, and the fingerprint of its API key
-        self.key = key  # the Idempotency-Key
-        self.asked = values
-        self.values = values  # the same, with the id that was chosen for a clone
-        self.vm_id: int = values["vm_id"]
-        self.vm_ids = [values[name] for name in ("vm_id", "new_vm_id") if name in values]
-        self.waiters: set[Callable[[], bool]] = set()  # each tells whether its client has left
-        self.needs_client = True  # or it does not begin
-        self.ahead: list[Operation] = []  # unfinished ones of the same containers
+        self.key = key  # the Idempotency-Key, if any
+        self.vm_id: int = parameters["vm_id"]
+        self.clone_id: int | None = parameters.get("new_vm_id")  # given, or reserved later
+        self.is_async = False  # it begins even if no client waits for it
+        self.waiters: set[Callable[[], bool]] = set()  # each tells if its client has disconnected
+        self.ahead: list[Operation] = []  # earlier, unfinished operations on the same containers
+        self.is_busy = False  # it counts against proxmox.max_commands
+        self.last_command = 0.0  # when its turn or its last command began
         self.requested = time.monotonic()
-        self.began = 0.0
-        self.ended = 0.0
-        self.busy_since = 0.0  # when its turn or last command began; 0 while it waits for either
-        self.epoch = time.time() - self.requested  # added to these, it gives the time of day
+        self.began: float | None = None
+        self.ended: float | None = None
+        self.epoch = time.time() - self.requested  # added to these times, it gives the time of day
+        self.result: Result | None = None
         self.done = threading.Event()
-        self.problem: ApiError | None = None
-        self.outcome = ""
-        self.data: Row = {}  # that of a success
 
     def __str__(self) -> str:
-        shown = "".join(f" {name}={json.dumps(value)}" for name, value in self.values.items())
+        shown = "".join(f" {name}={json.dumps(value)}" for name, value in self.arguments.items())
         return f"{self.route.method} {self.route.path}{shown}"
 
-    def enqueue(self) -> Operation:
-        """Take a place behind earlier ones, or return one that has the same Idempotency-Key."""
-        try:
-            with turns:
-                for other in reversed(operations.values()):
-                    if self.key and other.key == self.key and other.outcome != NOTHING_DONE:
-                        if (other.route, other.asked) != (self.route, self.asked):
-                            raise ApiError(409, f"This Idempotency-Key belongs to: {other}")
-                        other.waiters |= self.waiters
-                        other.needs_client &= self.needs_client
-                        return other
-                self.take_place()
-            in_background(self.carry_out)
-        except ApiError as problem:
-            self.end(problem, NOTHING_DONE)
-        return self
+    @property
+    def vm_ids(self) -> list[int]:
+        return [self.vm_id, self.clone_id] if self.clone_id else [self.vm_id]
 
-    def take_place(self) -> None:
-        check_allowed(self.values)
-        unfinished = [other for other in operations.values() if not other.ended]
-        self.ahead = [other for other in unfinished if set(self.vm_ids) & set(other.vm_ids)]
-        is_full = len(unfinished) >= MAX_OPERATIONS and not self.needs_client
-        if is_full or len(self.ahead) >= MAX_QUEUE:
-            raise ApiError(503, "Too many changes wait; try again later")
-        if len(operations) >= MAX_OPERATIONS:
-            oldest = next((other.id for other in operations.values() if other.ended), "")
-            operations.pop(oldest, None)
-        operations[self.id] = self
+    @property
+    def arguments(self) -> JSON:
+        """The parameters, with the id that was reserved for a clone."""
+        return {**self.parameters, "new_vm_id": self.clone_id} if self.clone_id else self.parameters
 
-    def carry_out(self) -> None:
-        """Wait for its turn, and change the container."""
-        problem: ApiError | None = ApiError(500, "Internal error; see the daemon's error log")
-        outcome = UNKNOWN
-        change = Change(self)
+    @property
+    def did_nothing(self) -> bool:
+        return self.result is not None and self.result.outcome == NOTHING_DONE
+
+
+def carry_out(operation: Operation) -> Result:
+    """Wait for an operation's turn, check that it may still be done, and change the container."""
+    route, vm_id = operation.route, operation.vm_id
+    try:
+        operations.wait_for_turn(operation)
+        route.check(**operation.parameters)  # the configuration may have been reloaded
+        node = find(vm_id).node
+        if not cluster().is_quorate and (route.needs_quorum or ha_state(vm_id)):
+            exception = "only containers that HA does not manage can be stopped"
+            raise ApiError(503, f"The cluster has no quorum; {exception}")
+        if "new_vm_id" in route.parameters and not operation.clone_id:
+            operations.reserve_id(operation, free_ids())
+        before = fetch_containers(node, operation.vm_ids)
+    except ApiError as error:
+        return failure(error, NOTHING_DONE)
+    change = Change(vm_id, before, partial(operations.set_busy, operation))
+    return change.apply(route.call, operation.arguments)
+
+
+class OperationQueue:
+    """Runs the operations of each container in order, and limits how many commands run at once."""
+
+    def __init__(self) -> None:
+        self.lock = threading.Condition()  # notified when an operation may have got its turn
+        self.by_id: dict[str, Operation] = {}  # the recent ones, oldest first
+        self.is_stopping = False
+
+    def submit(self, new: Operation, waiter: Callable[[], bool], is_async: bool) -> Operation:
+        """Queue an operation and return it, or return an earlier one with its Idempotency-Key."""
         try:
-            self.wait_for_turn()
-            check_allowed(self.values)  # they may have changed
-            change.node = find(self.vm_id).node
-            if not cluster().is_quorate and (self.route.needs_quorum or ha_state(self.vm_id)):
-                raise ApiError(503, "Without a quorum, one can only stop a container without HA")
-            if "new_vm_id" in self.route.parameters:
-                self.take_new_id()
-            change.before = change.fetch_now()
-            change.data = self.route.call(change, **self.values) or {}
-            problem = None
-        except ApiError as raised:
-            problem = raised
-            outcome = change.conclude(raised)
+            with self.lock:
+                operation = self.find_repeated(new) or self.add(new, is_async)
+                operation.is_async |= is_async
+                if not is_async:
+                    operation.waiters.add(waiter)
+            if operation is new:
+                in_background(self.run, new)
+            return operation
+        except ApiError as error:
+            self.end(new, failure(error, NOTHING_DONE))
+            return new
+
+    def find_repeated(self, new: Operation) -> Operation | None:
+        for other in reversed(self.by_id.values()):
+            if new.key and other.key == new.key and not other.did_nothing:
+                if (other.route, other.parameters) != (new.route, new.parameters):
+                    raise ApiError(409, f"This Idempotency-Key was already used for: {other}")
+                return other
+        return None
+
+    def add(self, new: Operation, is_async: bool) -> Operation:
+        new.route.check(**new.parameters)
+        unfinished = self.unfinished()
+        new.ahead = [other for other in unfinished if set(new.vm_ids) & set(other.vm_ids)]
+        if len(new.ahead) >= MAX_QUEUE or (is_async and len(unfinished) >= MAX_OPERATIONS):
+            raise ApiError(503, "Too many changes are queued; retry later")
+        if len(self.by_id) >= MAX_OPERATIONS:
+            oldest = next((other.id for other in self.by_id.values() if other.result), "")
+            self.by_id.pop(oldest, None)
+        self.by_id[new.id] = new
+        return new
+
+    def unfinished(self) -> list[Operation]:
+        with self.lock:
+            return [operation for operation in self.by_id.values() if not operation.result]
+
+    def run(self, operation: Operation) -> None:
+        result = failure(INTERNAL_ERROR, UNKNOWN)
+        try:
+            result = carry_out(operation)
         except Exception:
-            log.exception("internal error in %s", self)
-        finally:  # or its container would be blocked for good
-            self.data = change.data
-            if change.warnings:
-                self.data["warnings"] = list(dict.fromkeys(change.warnings))  # each once
-            self.end(problem, outcome)
+            log.exception("internal error in %s", operation)
+        finally:  # otherwise its container would be blocked for good
+            self.end(operation, result)
 
-    def wait_for_turn(self) -> None:
-        with turns:
+    def wait_for_turn(self, operation: Operation) -> None:
+        with self.lock:
             while True:
-                if self.needs_client and all(has_left() for has_left in self.waiters):
-                    raise ApiError(503, "The connection ended before this began")
-                problem = self.obstacle()
-                if not problem:
+                if self.is_stopping:
+                    raise ApiError(503, "The daemon is stopping; retry later")
+                if not operation.is_async and all(gone() for gone in operation.waiters):
+                    raise ApiError(503, "The client disconnected while the change was queued")
+                obstacle = self.obstacle(operation)
+                if not obstacle:
                     break
-                patience = TURN_SECONDS if self.needs_client else QUEUE_SECONDS
-                if stopping.is_set() or time.monotonic() > self.requested + patience:
-                    raise problem
-                turns.wait(2)  # a command may have become slow, or a client may have left
-            self.began = self.busy_since = time.monotonic()
-        log.info("change %s by %s: begun", self, self.client)
+                patience = QUEUE_SECONDS if operation.is_async else TURN_SECONDS
+                if time.monotonic() > operation.requested + patience:
+                    raise obstacle
+                self.lock.wait(2)  # nobody notifies when a command gets slow or a client leaves
+            operation.began = time.monotonic()
+            self.set_busy(operation, True)
+        log.info("change %s by %s: started", operation, operation.client)
 
-    def obstacle(self) -> ApiError | None:
-        """Return what keeps it from beginning now."""
-        if stopping.is_set():
-            return ApiError(503, "The daemon is stopping")
-        while self.ahead and self.ahead[0].ended:
-            del self.ahead[0]
-        if self.ahead:
-            return ApiError(409, f"VM {self.vm_id} is busy with: {self.ahead[0]}")
-        most: int = config.proxmox.max_commands or max(4, 2 * (os.cpu_count() or 1))
-        busy = [other for other in operations.values() if other.busy_since]
-        if self.route.is_heavy:
-            most = max(1, most * 3 // 4)  # the others are for power requests and settings
-        else:  # these do not wait for commands that have become slow
+    def obstacle(self, operation: Operation) -> ApiError | None:
+        """Return what keeps an operation from beginning now."""
+        while operation.ahead and operation.ahead[0].result:
+            del operation.ahead[0]
+        if operation.ahead:
+            return ApiError(409, f"VM {operation.vm_id} is busy with: {operation.ahead[0]}")
+        limit = config.proxmox.max_commands or max(4, 2 * (os.cpu_count() or 1))
+        busy = [other for other in self.by_id.values() if other.is_busy]
+        if operation.route.is_heavy:
+            limit = max(1, limit * 3 // 4)  # the rest is reserved for power requests and scaling
+        else:  # power requests and scaling do not wait for slow commands
             slow_before = time.monotonic() - SLOW_SECONDS
-            at_work = [other for other in busy if other.busy_since > slow_before]
-            if len(busy) - len(at_work) >= most and self.requested < slow_before:
-                most += 16  # those at work may hang, too
-            busy = at_work
-        if len(busy) < most:
+            recent = [other for other in busy if other.last_command > slow_before]
+            if len(busy) - len(recent) >= limit and operation.requested < slow_before:
+                limit += 16  # so many commands hang that the recent ones probably do, too
+            busy = recent
+        if len(busy) < limit:
             return None
-        return ApiError(503, f"{len(busy)} other changes run, the first of them: {busy[0]}")
+        return ApiError(503, f"{len(busy)} other changes are running, among them: {busy[0]}")
 
-    def take_new_id(self) -> None:
-        """Choose the id of a clone if none was given, so that no other operation takes it."""
-        if "new_vm_id" in self.values:
-            if self.values["new_vm_id"] in guests():
-                raise ApiError(409, f"The id {self.values['new_vm_id']} is taken")
-            return
-        free = free_ids()
-        with turns:
-            # Not one that was just deleted: clients repeat a deletion if its answer is lost.
+    def set_busy(self, operation: Operation, is_busy: bool) -> None:
+        with self.lock:
+            if is_busy:
+                operation.last_command = time.monotonic()
+            elif operation.is_busy:
+                self.lock.notify_all()
+            operation.is_busy = is_busy
+
+    def reserve_id(self, operation: Operation, candidates: Iterable[int]) -> None:
+        """Give a clone the first id that no other operation is using."""
+        with self.lock:
+            # That includes one just deleted: a client repeats a deletion if it lost the response.
             recently = time.monotonic() - ID_REUSE_SECONDS
-            used = {
-                vm_id
-                for other in operations.values()
-                if not other.ended or (other.outcome != NOTHING_DONE and other.ended > recently)
-                for vm_id in other.vm_ids
-            }
-            vm_id = next((vm_id for vm_id in free if vm_id not in used), None)
-            if vm_id is None:
-                raise ApiError(409, "No allowed id is free for the clone")
-            self.vm_ids.append(vm_id)
-            self.values = {**self.values, "new_vm_id": vm_id}
+            used: set[int] = set()
+            for other in self.by_id.values():
+                if other.ended is None or (other.ended > recently and not other.did_nothing):
+                    used.update(other.vm_ids)
+            operation.clone_id = next((vm_id for vm_id in candidates if vm_id not in used), None)
+        if not operation.clone_id:
+            where = "containers.allowed" if config.containers.allowed else "the next-id range"
+            raise ApiError(409, f"No id in {where} is free for the clone")
 
-    def end(self, problem: ApiError | None, outcome: str) -> None:
-        """Record how it ended, and wake those who wait for that."""
-        if self.route.scales:
-            count_scaling(self.route.scales, self.vm_id, problem.status if problem else 200)
-        with turns:
-            if problem:  # a traceback would keep all that was in use
-                problem.__traceback__ = problem.__context__ = None
-                self.problem = problem
-                self.outcome = outcome
-            self.ended = time.monotonic()
-            self.busy_since = 0
-            self.ahead = []
-            self.done.set()
-            turns.notify_all()
-        result = f"{problem.status} {problem.error}" if problem else "done"
-        took = self.ended - self.requested
-        log.info("change %s by %s: %s, after %.1f s", self, self.client, result, took)
-        if problem and outcome != NOTHING_DONE:
-            log.warning("%s: %s: %s", self, outcome, problem.fields.get("details"))
+    def end(self, operation: Operation, result: Result) -> None:
+        """Record the result, and wake the clients and the operations that wait for it."""
+        if operation.route.scales:
+            count_scaling(operation.route.scales, operation.vm_id, result.status)
+        with self.lock:
+            operation.ended = time.monotonic()
+            operation.result = result
+            operation.is_busy = False
+            operation.ahead = []
+            operation.done.set()
+            self.lock.notify_all()
+        summary = f"{result.status} {result.error['error']}" if result.error else "done"
+        seconds = operation.ended - operation.requested
+        log.info("change %s by %s: %s, after %.1f s", operation, operation.client, summary, seconds)
+        if result.error and result.outcome != NOTHING_DONE:
+            log.warning("%s: %s: %s", operation, result.outcome, result.error.get("details"))
 
-    def wait_for_answer(self, has_left: Callable[[], bool]) -> Response:
-        """Wait as long as the settings say, counted from its turn."""
+    def wait_for_result(self, operation: Operation, waiter: Callable[[], bool]) -> Result:
+        """Wait until an operation ends, the client disconnects, or the client's timeout expires."""
         seconds = config.proxmox.long_change_timeout_seconds
-        if self.route.scales:
+        if operation.route.scales:
             seconds = config.proxmox.change_timeout_seconds
-        while not self.done.wait(1):
-            error = ""
-            if self.began and time.monotonic() > self.began + seconds:
-                error = f"{self} did not finish in {seconds} s; it goes on in Proxmox"
-            elif has_left() and (self.began or self.waiters != {has_left}):
-                error = "The connection ended; the change goes on"
-            if error:
-                with turns:
-                    self.waiters.discard(has_left)
-                return ApiError(504, error, operation=self.id).response(RUNNING)
-        if self.problem:
-            return self.problem.response(self.outcome)
-        return Success(self.route.success.format(**self.values), self.data or None).response()
+        while not operation.result:
+            if operation.done.wait(1):
+                continue
+            with self.lock:
+                # If the last client of a queued operation leaves, `wait_for_turn` cancels it.
+                goes_on = operation.began or operation.is_async or operation.waiters != {waiter}
+                if operation.began and time.monotonic() > operation.began + seconds:
+                    message = f"{operation} did not finish in {seconds} s; it is still running"
+                elif goes_on and waiter():
+                    message = "The client disconnected; the change goes on"
+                else:
+                    continue
+                operation.waiters.discard(waiter)
+            body = ApiError(504, message).body(RUNNING)
+            body["operation"] = operation.id
+            return Result(504, body)
+        return operation.result
+
+    def stop(self) -> None:
+        """Begin nothing more, and wait for the changes that have begun, however long they take."""
+        with self.lock:
+            self.is_stopping = True
+            self.lock.notify_all()
+            while self.unfinished():
+                self.lock.wait(1)
 
 
-def finish_changes() -> None:
-    """Begin nothing more, and wait until all that has begun is done, however long it takes."""
-    stopping.set()
-    with turns:
-        turns.notify_all()
-        while any(not operation.ended for operation in operations.values()):
-            turns.wait(1)
+operations = OperationQueue()
 
 
 # What pct says, and what became of a change
@@ -914,7 +1053,7 @@ GAVE_UP = re.compile("(?<!- )got timeout|command timed out|monitor socket|/pve/t
 HAS_RUN = re.compile("unable to get PID|pid fd$")
 
 
-def outcome_of(steps: list[Step], before: Containers, now: Containers) -> str:
+def outcome_of(steps: list[Step], before: Containers, now: Containers) -> Outcome:
     """Decide what became of a change that failed; `now` is empty if it cannot be read."""
     if not steps:
         return NOTHING_DONE  # no command was begun
@@ -1016,48 +1155,47 @@ exit $((code == 255 ? 1 : code))
 NO_LOGIN = re.compile(r"(?m)^ssh: |^Host key verif|Permission denied \(|banner exchange|^kex_")
 
 
-def run_on(node: Node, argv: list[str], reads: bool = False) -> Step:
-    """Run a command on a node, and return how it ended.
+class NotStarted(ApiError):
+    """A command was not started."""
 
-    One that only `reads` is killed if it takes too long. No other is ever killed. 503 means
-    that it was not started, or only reads, 504 that its result is unknown.
-    """
+    def __init__(self, message: str, details: str | None = None) -> None:
+        super().__init__(503, message, details)
+
+
+class ResultUnknown(ApiError):
+    """A command was started, but nobody knows how it ended, or whether it has."""
+
+    def __init__(self, message: str) -> None:
+        super().__init__(504, message)
+
+
+def run_on(node: Node, argv: list[str], timeout: int | None = None) -> Step:
+    """Run a command on a node and return how it ended, or raise NotStarted or ResultUnknown."""
     label = " ".join(argv[:2] if argv[0] == "pct" else argv[:1])
     where = "" if node.local else f" on node '{node.name}'"
     started = time.monotonic()
-    ended = "timeout"
     try:
-        step = execute(argv if node.local else over_ssh(node, argv), reads)
-        step.argv = argv
-        if not node.local and step.exit == 255:
-            if any(map(NO_LOGIN.search, step.err)):
-                raise ApiError(503, f"No SSH to node '{node.name}'", details=step.printed)
-            raise ApiError(504, f"Connection lost; {' '.join(argv[:3])} may go on{where}")
-        if not node.local and step.exit and step.exit > 128:
-            step.exit = 128 - step.exit  # a signal ended it there
-        ended = "failed" if step.exit else "ok"
-        took = time.monotonic() - started
-        log.info("ran %s%s: exit %d in %.3f s", shlex.join(argv), where, step.exit, took)
-        metrics.observe(Metric.COMMAND_DURATION, took, command=label)
-        return step
-    except ApiError as problem:
-        ended = "not_started" if problem.status == 503 else ended
-        log.warning("%s%s: %s", shlex.join(argv), where, problem.error)
-        if reads:
-            raise ApiError(503, f"{problem.error}{where}", **problem.fields) from None
+        step = execute(argv, timeout) if node.local else execute_over_ssh(node, argv, timeout)
+    except (NotStarted, ResultUnknown) as error:
+        log.warning("%s%s: %s", shlex.join(argv), where, error.message)
+        result = "not_started" if isinstance(error, NotStarted) else "timeout"
+        metrics.count(Metric.COMMANDS, command=label, result=result)
         raise
-    finally:
-        metrics.count(Metric.COMMANDS, command=label, result=ended)
+    seconds = time.monotonic() - started
+    log.info("ran %s%s: exit %d in %.3f s", shlex.join(argv), where, step.exit, seconds)
+    metrics.count(Metric.COMMANDS, command=label, result="failed" if step.exit else "ok")
+    metrics.observe(Metric.COMMAND_DURATION, seconds, command=label)
+    return step
 
 
 hung: list[subprocess.Popen[bytes]] = []  # killed, but blocked in the kernel
 
 
-def execute(argv: list[str], reads: bool) -> Step:
-    """Start a process, and wait until it ends."""
+def execute(argv: list[str], timeout: int | None) -> Step:
+    """Start a process and wait for it. Only a read has a timeout: a change is never killed."""
     hung[:] = [process for process in hung if process.poll() is None]
     if any(process.args == argv for process in hung):
-        raise ApiError(504, f"The same command still hangs: {' '.join(argv[:3])}")
+        raise NotStarted("An earlier call of the same command is still hanging")
     # It inherits PATH only, not what systemd passes to the daemon, such as credentials.
     environment = {"PATH": os.environ.get("PATH", os.defpath), "LC_ALL": "C.UTF-8"}
     environment |= {"HOME": "/root", "USER": "root"}
@@ -1075,35 +1213,61 @@ def execute(argv: list[str], reads: bool) -> Step:
             umask=0o022,  # with 0077, a clone could not open its own root folder
         )
     except OSError as error:
-        raise ApiError(503, f"{argv[0]} cannot be started: {error.strerror}") from None
+        raise NotStarted(f"{argv[0]} cannot be started: {error.strerror}") from None
     with out, err:
-        seconds: int = config.proxmox.read_timeout_seconds
         try:
-            process.wait(seconds if reads else None)
+            process.wait(timeout)
         except subprocess.TimeoutExpired:
             os.killpg(process.pid, signal.SIGKILL)
             hung.append(process)
-            raise ApiError(504, f"No answer within {seconds} s") from None
+            raise ResultUnknown(f"Timed out after {timeout} s") from None
         texts = [os.pread(file.fileno(), 1 << 24, 0) for file in (out, err)]
         return Step(argv, process.returncode, *(text.decode(errors="replace") for text in texts))
 
 
-def over_ssh(node: Node, argv: list[str]) -> list[str]:
-    """Return the ssh command for a node, with the options of Proxmox's tools (PVE::SSHInfo)."""
+def execute_over_ssh(node: Node, argv: list[str], timeout: int | None) -> Step:
+    """Run a command on another node, with the SSH options of Proxmox's tools (PVE::SSHInfo)."""
     if not node.online or not node.address:
-        raise ApiError(503, f"Node '{node.name}' is offline")
-    ssh = (
-        f"ssh -e none -o BatchMode=yes -o HostKeyAlias={node.name} -o LogLevel=ERROR"
-        " -o ConnectTimeout=4 -o ServerAliveInterval=10 -o ServerAliveCountMax=3"
-    )
-    keys = pve_path(f"nodes/{node.name}/ssh_known_hosts")
-    if read_texts([keys])[0]:  # since VE 8.2
-        ssh += f" -o UserKnownHostsFile={keys} -o GlobalKnownHostsFile=none"
+        raise NotStarted(f"Node '{node.name}' is offline")
+    options = [
+        "BatchMode=yes",
+        f"HostKeyAlias={node.name}",
+        "LogLevel=ERROR",  # otherwise the node's banner is on stderr
+        "ConnectTimeout=4",
+        "ServerAliveInterval=10",
+        "ServerAliveCountMax=3",
+    ]
+    known_hosts = pve_path(f"nodes/{node.name}/ssh_known_hosts")
+    try:
+        if read_texts([known_hosts])[0]:  # since VE 8.2
+            options += [f"UserKnownHostsFile={known_hosts}", "GlobalKnownHostsFile=none"]
+    except ApiError as error:
+        raise NotStarted(error.message) from None
+    ssh = ["ssh", "-e", "none"]
+    for option in options:
+        ssh += ["-o", option]
     script = shlex.join(["sh", "-c", REMOTE, "sh", *argv])
-    return [*ssh.split(), f"root@{node.address}", "--", script]
+    step = execute([*ssh, f"root@{node.address}", "--", script], timeout)
+    step.argv = argv
+    if step.exit == 255 and any(map(NO_LOGIN.search, step.err)):
+        raise NotStarted(f"SSH login to node '{node.name}' failed", step.printed)
+    if step.exit == 255:
+        raise ResultUnknown(f"The SSH connection to node '{node.name}' was lost during a command")
+    if step.exit and step.exit > 128:
+        step.exit = 128 - step.exit  # a signal ended it there
+    return step
 
 
 # Commands that only read
+
+
+def run_to_read(node: Node, argv: list[str]) -> Step:
+    """Run a command that changes nothing, so it may be killed, and a client may always retry."""
+    try:
+        return run_on(node, argv, config.proxmox.read_timeout_seconds)
+    except (NotStarted, ResultUnknown) as error:
+        message = f"{argv[0]} on node '{node.name}': {error.message}"
+        raise ApiError(503, message, error.details) from None
 
 
 def fetch_files(node: Node, paths: list[str]) -> list[str | None]:
@@ -1112,7 +1276,7 @@ def fetch_files(node: Node, paths: list[str]) -> list[str | None]:
     if node.local:
         check, *texts = read_texts([members, *paths])
     else:
-        step = run_on(node, ["grep", "-aH", "", members, *paths], reads=True)
+        step = run_to_read(node, ["grep", "-aH", "", members, *paths])
         lines: dict[str, str] = defaultdict(str)
         for path, _, line in (line.partition(":") for line in step.out):
             lines[path] += line + "\n"
@@ -1145,7 +1309,7 @@ def fetch_full_pools(node: Node, needs: dict[str, int]) -> list[str]:
         if storage in needs:
             pool = f"{names.get('vgname')}/{names.get('thinpool')}"
             command = f"lvs --noheadings --nosuffix --units=b -o lv_size,data_percent {pool}"
-            step = run_on(node, command.split(), reads=True)
+            step = run_to_read(node, command.split())
             for size, percent in re.findall(r"(?m)^(\d+) +([\d.]+)$", "\n".join(step.out)):
                 if int(size) * (99.9 - float(percent)) / 100 <= needs[storage]:
                     full.append(storage)
@@ -1165,10 +1329,10 @@ def check_health() -> Annotated[Response, Health]:
         if started < last_health[0] + HEALTH_SECONDS:
             return last_health[1]
         try:
-            step = run_on(Node("localhost"), ["pct", "list"], reads=True)
-            error = explain(step).error if step.exit else None
-        except ApiError as problem:
-            error = problem.error
+            step = run_to_read(Node("localhost"), ["pct", "list"])
+            error = explain(step).message if step.exit else None
+        except ApiError as raised:
+            error = raised.message
         detail = error or f"pct list answered in {time.monotonic() - started:.2f} s"
         body = Health(
             status="unhealthy" if error else "healthy",
@@ -1373,40 +1537,40 @@ def node_status(node: Node, *texts: str | None) -> NodeStatus:
 @endpoint("GET", "/operations")
 def list_operations(id: str = "", vm_id: int = 0) -> Success[list[OperationJSON]]:
     """List the last changes, newest first."""
-    rows = []
-    for operation in reversed(list(operations.values())):
-        if id.lower() in ("", operation.id) and (vm_id or operation.vm_id) in operation.vm_ids:
-            rows.append(row_of(operation))
+    with operations.lock:
+        rows = [
+            describe_operation(operation)
+            for operation in reversed(operations.by_id.values())
+            if id.lower() in ("", operation.id) and (not vm_id or vm_id in operation.vm_ids)
+        ]
     return Success(f"Found {len(rows)} operations", rows)
 
 
-def row_of(operation: Operation) -> OperationJSON:
-    with turns:  # so that these fit together
-        problem = operation.problem
-        state = "running" if operation.began else "waiting"
-        outcome: Any = RUNNING if operation.began else None
-        if operation.ended:
-            state = "failed" if problem else "done"
-            outcome = operation.outcome or None
-        requested, began, ended = (
-            utc(operation.epoch + moment) if moment else None
-            for moment in (operation.requested, operation.began, operation.ended)
-        )
-        return OperationJSON(
-            id=operation.id,
-            endpoint=operation.route.path,
-            parameters=operation.values,
-            client=operation.client,
-            state=state,
-            outcome=outcome,
-            requested=requested or "",
-            began=began,
-            ended=ended,
-            status=problem.status if problem else 200 if ended else None,
-            error=problem.error if problem else None,
-            details=problem.fields.get("details") if problem else None,
-            warnings=operation.data.get("warnings", []),
-        )
+def describe_operation(operation: Operation) -> OperationJSON:
+    result = operation.result
+    error = result.error if result else None
+    outcome: Outcome | None
+    if result:
+        state, outcome = "failed" if error else "done", result.outcome
+    elif operation.began:
+        state, outcome = "running", RUNNING
+    else:
+        state, outcome = "waiting", None
+    return OperationJSON(
+        id=operation.id,
+        endpoint=operation.route.path,
+        parameters=operation.arguments,
+        client=operation.client,
+        state=state,
+        outcome=outcome,
+        requested=utc(operation.epoch + operation.requested),
+        began=utc(operation.epoch + operation.began) if operation.began else None,
+        ended=utc(operation.epoch + operation.ended) if operation.ended else None,
+        status=result.status if result else None,
+        error=error["error"] if error else None,
+        details=error.get("details") if error else None,
+        warnings=list(result.warnings) if result else [],
+    )
 
 
 scraping = threading.Lock()
@@ -1753,8 +1917,8 @@ class Container:
         lock = f" and locked ({self.conf.lock})" if self.conf.lock else ""
         return f"VM {self.vm_id} {state}{lock}"
 
-    def refuse_if_locked(self, *harmless: str) -> None:
-        if self.conf.lock and self.conf.lock not in harmless:
+    def refuse_if_locked(self, harmless: str | None = None) -> None:
+        if self.conf.lock and self.conf.lock != harmless:
             raise ApiError(409, f"VM {self.vm_id} is locked ({self.conf.lock})")
 
     def snapshots(self) -> dict[str, Section]:
@@ -1959,17 +2123,6 @@ def ha_state(vm_id: int) -> HAState | None:
         state=status.get("service_status", {}).get(f"ct:{vm_id}", {}).get("state", ""),
         has_request=f"ct:{vm_id}" in read_pve("ha/crm_commands").split(),
     )
-
-
-@in_time
-def free_ids() -> Iterator[int]:
-    """Return the ids for a new clone, the lowest first: allowed, and free in the cluster."""
-    taken = {*guests(), *config.containers.protected}
-    found = re.search(r"(?m)^next-id:(.*)", read_pve("datacenter.cfg"))
-    limits = parse_properties(found[1].strip() if found else "")
-    low, high = to_int(limits.get("lower")), to_int(limits.get("upper"))
-    ids = sorted(config.containers.allowed) or range(low or 100, high or 1000000)
-    return (vm_id for vm_id in ids if vm_id not in taken)
 
 
 # What containers use, from the kernel
@@ -2348,7 +2501,7 @@ metrics = Metrics()
 def render_own_metrics() -> str:
     stat = (read_text("/proc/self/stat") or "").rpartition(")")[2].split()
     virtual_bytes, resident_pages = map(int, stat[20:22])  # vsize and rss in proc(5)
-    unfinished = [operation for operation in list(operations.values()) if not operation.ended]
+    unfinished = operations.unfinished()
     gauges = {
         Metric.REQUESTS_IN_PROGRESS: len(connections_in(Phase.HANDLING)),
         Metric.RUNNING_CHANGES: sum(bool(operation.began) for operation in unfinished),
@@ -2484,8 +2637,7 @@ def authenticate_and_dispatch(request: Request, is_protected: bool) -> Response:
         return error.response(NOTHING_DONE if has_outcome else None)
     except Exception:
         log.exception("internal error in %s %s", request.method, request.path)
-        internal = ApiError(500, "Internal error; see the daemon's error log")
-        return internal.response(UNKNOWN if request.method in CHANGE_METHODS else None)
+        return INTERNAL_ERROR.response(UNKNOWN if request.method in CHANGE_METHODS else None)
 
 
 class Quota(NamedTuple):
@@ -2603,39 +2755,25 @@ def dispatch(request: Request, key: str) -> Response:
 
 def submit_change(route: Endpoint, parameters: JSON, request: Request, key: str) -> Response:
     client = f"{request.client} with key {key}" if key else request.client
-    repeated = request.headers.get("idempotency-key", "")
-    repeated = f"{key} {repeated}" if repeated else ""
+    idempotency_key = request.headers.get("idempotency-key", "")
+    if idempotency_key:  # each API key has its own
+        idempotency_key = f"{key} {idempotency_key}"
     is_async = "respond-async" in request.headers.get("prefer", "").lower()
-    operation = Operation(route, parameters, client, repeated)
-    operation.needs_client = not is_async
-    operation.waiters = {request.has_disconnected}
-    operation = operation.enqueue()
-    if operation.problem or not is_async:
-        return operation.wait_for_answer(request.has_disconnected)
-    body = Accepted(status="accepted", message=f"Accepted: {operation}", operation=operation.id)
-    headers = {"Location": f"/operations?id={operation.id}", "Preference-Applied": "respond-async"}
-    return json_response(202, body, headers)
+    operation = Operation(route, parameters, client, idempotency_key)
+    operation = operations.submit(operation, request.has_disconnected, is_async)
 
-
-def check_allowed(values: Row) -> None:
-    """Raise ApiError if the settings, or values that do not go together, forbid a change."""
-    vm_ids = [values[name] for name in ("vm_id", "new_vm_id") if name in values]
-    if len(set(vm_ids)) < len(vm_ids):
-        raise ApiError(400, "Invalid new_vm_id: must differ from vm_id")
-    ip, gateway = values.get("ip", "dhcp"), values.get("gateway")
-    if gateway and (ip == "dhcp" or (":" in ip) != (":" in gateway)):
-        raise ApiError(400, "Invalid gateway: it needs a static ip of the same kind")
-    allowed = config.containers.allowed
-    for vm_id in vm_ids:
-        if vm_id in config.containers.protected:
-            raise ApiError(403, f"VM {vm_id} is protected (containers.protected)")
-        if allowed and vm_id not in allowed:
-            raise ApiError(403, f"VM {vm_id} may not be changed (containers.allowed)")
-    limits = {"cores": "max_cores", "memory": "max_memory_mb", "swap": "max_memory_mb"}
-    for name, setting in limits.items():
-        most = getattr(config.containers, setting)
-        if values.get(name, 0) > most:
-            raise ApiError(400, f"Invalid {name}: at most {most} (containers.{setting})")
+    has_failed = operation.result and operation.result.error
+    if is_async and not has_failed:
+        body = Accepted(status="accepted", message=f"Accepted: {operation}", operation=operation.id)
+        location = f"/operations?id={operation.id}"
+        headers = {"Location": location, "Preference-Applied": "respond-async"}
+        return json_response(202, body, headers)
+    result = operations.wait_for_result(operation, request.has_disconnected)
+    if result.error:
+        return error_response(result.status, result.error)
+    warnings = Changed(warnings=list(result.warnings)) if result.warnings else {}
+    data = {**(result.data or {}), **warnings}
+    return Success(route.success.format(**operation.arguments), data or None).response()
 
 
 # Validation of parameters and settings
@@ -3411,7 +3549,7 @@ class Connection(BaseRequestHandler):
         response = handle_request(request)
         options = request.headers.get("connection", "").lower()
         close = "close" in options or (line.is_http_1_0 and "keep-alive" not in options)
-        close = close or stopping.is_set()
+        close = close or operations.is_stopping
         self.send(line, request.client, response, time.monotonic() - self.since, close)
         return not close
 
@@ -3920,7 +4058,7 @@ def serve(path: str) -> int:
     server.server_close()
     for connection in connections_in(Phase.IDLE):
         connection.interrupt()
-    finish_changes()
+    operations.stop()
     log.info("stopped")
     latest = time.monotonic() + 5
     while time.monotonic() < latest and (
