@@ -195,10 +195,8 @@ UNKNOWN: Final = "unknown"  # it may have been done, or may still go on
 
 # Endpoints that change a container
 #
-# To add one, write a function with the request's parameters below an @endpoint that has its path
-# and what a success says. Describe new parameters in PARAMETERS. If it runs a command whose work
-# does not show in the container's configuration or state, name that in `hides_work`: otherwise a
-# failure is called "nothing_done", and programs repeat it.
+# To add one, write a function below an @endpoint with its path and its success message. Give each
+# new parameter a rule in PARAMETERS, and declare each new command as a Command.
 
 
 def check_change(vm_id: int, cores: int = 0, memory: int = 0, swap: int = 0, **_: object) -> None:
@@ -254,7 +252,7 @@ def endpoint(method: str, path: str, success: str = "", **options: Any) -> Calla
 def set_cores(change: Change, vm_id: int, cores: int) -> None:
     """Set a container's number of CPU cores."""
     limits = {"cpulimit": change.ct.conf.cpulimit, "its node has no more": cpus_of(change.node)}
-    change.pct("set", cores=cores)
+    change.pct(SET, cores=cores)
     for name, limit in limits.items():
         if limit and limit < cores:
             change.warn(f"VM {vm_id} still gets no more than {limit:g} cores ({name})")
@@ -265,7 +263,7 @@ def set_cores(change: Change, vm_id: int, cores: int) -> None:
 def set_memory(change: Change, vm_id: int, memory: int, swap: int | None = None) -> None:
     """Set a container's memory, and its swap if given, in MB."""
     refuse_to_kill(change.ct, memory * MIB, change.ct.conf.swap if swap is None else swap * MIB)
-    change.pct("set", memory=memory, swap=swap)
+    change.pct(SET_LIVE if change.ct.runs else SET, memory=memory, swap=swap)
     warn_of_raw_lines(change, "memory.max")
 
 
@@ -317,17 +315,16 @@ def grow_disk(
     if current_size:  # an absolute size: a repeated request cannot grow it twice
         new_size = f"{wanted // 1024}K" if wanted % GIB else f"{wanted // GIB}G"
     try:
-        step = change.pct("resize", disk, new_size)
+        step = change.pct(RESIZE, disk, new_size)
     except ApiError as error:
         if "already at specified size" in error.message:  # an earlier resize was interrupted
             change.repairs.append(f"pct resize {vm_id} {disk} +1G")
         raise
-    # pct resize may end with 0 although it failed.
-    if any(map(NOT_GROWN.search, step.lines)):
+    if any(re.search(NOT_GROWN, line) for line in step.out + step.err):
         message = f"The volume {disk} of VM {vm_id} has grown, but its file system has not"
         raise ApiError(500, message, details=step.printed)
     if (change.fetch_now()[vm_id].conf.size(disk) or 0) < wanted:
-        raise explain(step, f"The {disk} of VM {vm_id} has not grown")
+        raise ApiError(500, f"pct exited 0, but {disk} of VM {vm_id} has not grown", step.printed)
 
 
 @endpoint(
@@ -338,7 +335,7 @@ def grow_disk(
 )
 def create_snapshot(change: Change, vm_id: int, snapshot_name: str, description: str = "") -> None:
     """Take a snapshot of a container."""
-    change.pct("snapshot", snapshot_name, description=description or None)
+    change.pct(SNAPSHOT, snapshot_name, description=description or None)
 
 
 @endpoint(
@@ -352,9 +349,11 @@ def roll_back(change: Change, vm_id: int, snapshot_name: str) -> None:
     if snapshot_name not in change.ct.snapshots():
         raise ApiError(404, f"VM {vm_id} has no snapshot '{snapshot_name}'")
     with stopped_by_ha(change):
-        step = change.pct("rollback", snapshot_name, start=change.ct.runs or None)
-        if change.ct.runs:  # pct may end with 0 although the start failed
+        if change.ct.runs:  # pct starts it, so that happens even if the daemon is killed meanwhile
+            step = change.pct(ROLLBACK_AND_START, snapshot_name, start=True)
             wait_until(change, vm_id, True, step)
+        else:
+            change.pct(ROLLBACK, snapshot_name)
 
 
 @endpoint(
@@ -365,7 +364,7 @@ def roll_back(change: Change, vm_id: int, snapshot_name: str) -> None:
 )
 def delete_snapshot(change: Change, vm_id: int, snapshot_name: str) -> None:
     """Delete a snapshot of a container."""
-    change.pct("delsnapshot", snapshot_name)
+    change.pct(DELSNAPSHOT, snapshot_name)
 
 
 def check_clone(
@@ -411,7 +410,7 @@ def clone(
         raise ApiError(409, f"VM {vm_id} does not fit on storage '{too_small[0]}'")
     with snapshot_if_running(change) as snapshot:
         step = change.pct(
-            "clone",
+            CLONE,
             new_vm_id,
             hostname=new_vm_name.replace("_", "-"),  # pct allows no _
             storage=storage,
@@ -430,7 +429,7 @@ def clone(
     if start is None:
         start = not address_in_use(change, new_vm_id)
     if start:
-        set_power(change, "start", new_vm_id)
+        set_power(change, START, new_vm_id)
     return Cloned(vm_id=new_vm_id, started=start)
 
 
@@ -466,12 +465,12 @@ def snapshot_if_running(change: Change) -> Iterator[str | None]:
         yield None
         return
     name = TEMPORARY_SNAPSHOT + os.urandom(4).hex()
-    created = change.pct("snapshot", name)
+    created = change.pct(SNAPSHOT, name)
     try:
         yield name
     finally:
         try:
-            deleted = change.pct("delsnapshot", name)
+            deleted = change.pct(DELSNAPSHOT, name)
             change.forget(created, deleted)
         except ApiError as error:
             change.warnings += [error.message, *change.advice(change.fetch_now())]
@@ -487,7 +486,7 @@ def set_address(change: Change, vm_id: int, ip: str, gateway: str) -> None:
     if ip == "dhcp" or gateway:
         options[f"gw{kind}"] = gateway
     net0 = ",".join(f"{name}={value}" for name, value in options.items() if value)
-    change.pct("set", vm_id=vm_id, net0=net0)
+    change.pct(SET, vm_id=vm_id, net0=net0)
     if ip != "dhcp" and not options.get(f"gw{kind}"):
         change.warn(f"VM {vm_id} has a static address and no gateway")
 
@@ -513,41 +512,41 @@ def address_in_use(change: Change, vm_id: int) -> bool:
 @endpoint("DELETE", "/clone/delete", "Deleted VM {vm_id}", is_heavy=True)
 def delete_clone(change: Change, vm_id: int) -> None:
     """Destroy any container, running or not."""
-    change.pct("destroy", force=True)  # pct refuses a protected one before it stops it
+    change.pct(DESTROY, force=True)  # pct refuses a protected one before it stops it
 
 
 @endpoint("POST", "/power/start", "Started VM {vm_id}")
 def start_container(change: Change, vm_id: int) -> None:
     """Start a container."""
-    set_power(change, "start", vm_id)
+    set_power(change, START, vm_id)
 
 
 @endpoint("POST", "/power/stop", "Stopped VM {vm_id}", needs_quorum=False)
 def stop_container(change: Change, vm_id: int) -> None:
     """Stop a container at once."""
-    set_power(change, "stop", vm_id)
+    set_power(change, STOP, vm_id)
 
 
 @endpoint("POST", "/power/shutdown", "Shut down VM {vm_id}", needs_quorum=False)
 def shut_down_container(change: Change, vm_id: int, timeout: int = 60) -> None:
     """Let a container shut itself down."""
-    set_power(change, "shutdown", vm_id, timeout=timeout, forceStop=False)
+    set_power(change, SHUTDOWN, vm_id, timeout=timeout, forceStop=False)
 
 
 @endpoint("POST", "/power/reboot", "Rebooted VM {vm_id}")
 def reboot_container(change: Change, vm_id: int, timeout: int = 60) -> None:
     """Let a container shut down, or kill it after the timeout, and start it."""
     change.ct.refuse_if_locked(harmless="mounted")  # pct would stop it, and then could not start it
-    step = change.pct("reboot", timeout=timeout)
+    step = change.pct(REBOOT, timeout=timeout)
     wait_until(change, vm_id, True, step)
 
 
 # Starting and stopping, with and without Proxmox HA
 
 
-def set_power(change: Change, command: str, vm_id: int, **options: Any) -> None:
+def set_power(change: Change, command: Command, vm_id: int, **options: Any) -> None:
     """Start or stop a container. If it is in that state already, that is only a warning."""
-    runs = command == "start"
+    runs = command is START
     if ha_state(vm_id):
         if not set_power_through_ha(change, vm_id, runs, options.get("timeout", 0)):
             change.warn(f"VM {vm_id} is already {'running' if runs else 'stopped'}")
@@ -563,7 +562,7 @@ def set_power(change: Change, command: str, vm_id: int, **options: Any) -> None:
     except ApiError as error:
         if change.fetch_now()[vm_id].runs == runs:  # somebody else was quicker
             change.warn(error.message)
-        elif HAS_RUN.search(error.message):  # an OCI image that runs a job
+        elif re.search(NO_PID, error.message):  # an OCI image that runs a job
             message = f"VM {vm_id} started, and exited at once"
             raise ApiError(500, message, error.details) from None
         else:
@@ -614,9 +613,9 @@ def set_power_through_ha(
         # Only one request is sent, so that an administrator who overrules it wins.
         if not is_requested and ha.wanted != goal and not ha.has_request:
             if runs:
-                change.run(["ha-manager", "set", f"ct:{vm_id}", "--state", "started"])
+                change.run(HA_MANAGER, ["set", f"ct:{vm_id}", "--state", "started"])
             else:
-                change.run(["ha-manager", "crm-command", "stop", f"ct:{vm_id}", str(timeout)])
+                change.run(HA_MANAGER, ["crm-command", "stop", f"ct:{vm_id}", str(timeout)])
             is_requested = True
         change.set_busy(False)
         time.sleep(1)
@@ -683,27 +682,27 @@ class Change:
     def warn(self, text: str) -> None:
         self.warnings.append(text)
 
-    def pct(self, command: str, *arguments: object, vm_id: int = 0, **options: object) -> Step:
+    def pct(self, command: Command, *arguments: object, vm_id: int = 0, **options: object) -> Step:
         """Run `pct COMMAND ID ARGUMENTS --OPTION VALUE`, without the options that are None."""
-        words = ["pct", command, vm_id or self.vm_id, *arguments]
+        words = [vm_id or self.vm_id, *arguments]
         for name, value in options.items():
             if value is not None:
                 words += [f"--{name}", int(value) if isinstance(value, bool) else value]
-        return self.run([str(word) for word in words])
+        return self.run(command, [str(word) for word in words])
 
-    def run(self, argv: list[str]) -> Step:
+    def run(self, command: Command, arguments: list[str]) -> Step:
         """Run a command on the container's node, however long it takes; raise if it fails."""
         self.set_busy(True)
         try:
-            step = run_on(self.node, argv)
+            step = run_on(self.node, command, arguments)
         except ResultUnknown:
-            self.steps.append(Step(argv))
+            self.steps.append(Step(command, [*command.name.split(), *arguments], None, "", ""))
             raise
         self.steps.append(step)
-        if step.exit:
+        if step.has_failed:
             raise explain(step)
         # Everything that a successful command prints on stderr is a warning.
-        self.warnings += [line for line in step.out if WARNING.match(line)] + step.err
+        self.warnings += [line for line in step.out if re.match(WARNING, line)] + step.err
         return step
 
     def forget(self, *steps: Step) -> None:
@@ -1000,144 +999,202 @@ class OperationQueue:
 operations = OperationQueue()
 
 
-# What pct says, and what became of a change
+# The outcome rule: what became of a change that failed
+#
+# Clients retry on nothing_done, so it needs proof. The patterns here name what is known to be
+# harmless; whatever else pct prints makes the outcome incomplete.
+
+
+def any_of(*patterns: str) -> str:
+    return "|".join(patterns)
+
+
+NO_ERROR = "(?!)"
+ANY_ERROR = ""
+# Proxmox's checks before it touches anything (PVE::API2::LXC, PVE::AbstractConfig).
+NOT_FOUND = r"^(Configuration file|snapshot) '[^']*' does not exist$"
+INVALID = r"\(reserved name\)$|^parameter '\w+' not allowed for linked clones$"
+NO_QUORUM = r"^cluster not ready - no quorum\?$|^Unable to load access control list"
+CANNOT_ROLL_BACK = r"^can't rollback, |^you can't rollback|^unable to rollback to incomplete"
+CONFLICT = any_of(
+    r"^(CT|VM) (is locked|\d+ (already|not) )",
+    r"^can't lock file '/(run|var)/lock/(lxc|.*migr)|^Failed to obtain guest migration lock",
+    r"protection mode enabled$|used in HA resources|replication job|container is running$",
+    r"^snapshot name '[^']*' already used$|^unable to shrink disk|^unable to clone mountpoint",
+    r"^Full clone of a running container|^Cannot do full clones on a running container",
+    CANNOT_ROLL_BACK,
+)
+EARLY_CHECK = any_of(NOT_FOUND, INVALID, NO_QUORUM, CONFLICT)
+# A storage's refusals, before it creates or grows a volume.
+STORAGE_AWAY = any_of(
+    r"storage '[^']*' is not online$|unable to activate storage '|connection check for storage",
+    r"cfs-lock 'storage-[^']*' error: got lock request timeout$",
+)
+STORAGE_REFUSAL = any_of(
+    STORAGE_AWAY,
+    r"can't lock file '/var/lock/pve-manager/pve-storage-",
+    r"storage '[^']*' (is disabled|does not exist|is not available on node)",
+    r"no such (logical volume|volume group)|can't activate LV|unable to parse volume ID",
+    r"cannot open '[^']*': dataset does not exist|Could not determine current size",
+    r"Insufficient free space|not enough free space|free space in thin pool \S+ reached",
+    r"cannot create '[^']*': out of space|size is greater than available space",
+    r"feature for '[^']*' is not available|content type 'rootdir' is not available",
+    r"can't resize this image format|btrfs quotas are currently not supported",
+)
+NO_WORKER = "start(ing)? worker failed"  # pct could not fork its task (PVE::RESTEnvironment)
+NO_PID = "unable to get PID for CT|pid fd$"  # after a start: the container ran, and has exited
+# pct gave up waiting, or could not write its list of tasks. What it began may go on.
+GAVE_UP = any_of("(?<!- )got timeout", "command timed out", "monitor socket", "/pve/tasks/")
+
+# Lines that carry no information, also after the error.
+NOISE = any_of(r"trying to acquire (cfs )?lock", "OK$", r"Task finished with \d+ warning")
+# Complaints that pct prints at every call on some hosts, especially after an upgrade.
+NOTICE = any_of(
+    r"vm \d+ - |explicitly configured lxc\.",  # about the container's configuration
+    r"user config - |file \S*storage\.cfg line |parse error in '/etc/pve/datacenter\.cfg'",
+    r"Error loading storage plugin |.*an upgrade is recommended",
+    r"Compilation failed in require|BEGIN failed--|Use of uninitialized value",  # from Perl
+    r"WARNING: |.*No medium found",  # from LVM
+)
+# What else pct may print before it does anything.
+PREAMBLE = any_of(NOTICE, "ipcc_send_rec", "creating a clone of ", "create (full|linked) clone of ")
+# Lines on stdout that a client should see as warnings.
+WARNING = any_of("WARN: ", "hookscript error ", "Failed to remove ", "can't lock file ")
+# What a resize prints, without failing, if the volume has grown but its file system has not.
+NOT_GROWN = any_of("Failed to update the container's filesystem", "Nothing to do!")
+
+
+class Command(NamedTuple):
+    """A command, and how it can fail. By default, no error proves that it did nothing."""
+
+    name: str
+    # A pattern for the errors that prove it, whatever others did to the container meanwhile.
+    refusals: str = NO_ERROR
+    # A pattern for those that prove it if the container's configuration and state are unchanged.
+    refusals_if_unchanged: str = NO_ERROR
+    hides_failure: bool = False  # it exits 0 even if its task fails
+    acts_later: bool = False  # it only files a request
+
+
+SET = Command("pct set", any_of(EARLY_CHECK, NO_PID), ANY_ERROR)
+# This changes the cgroup first and the configuration last, so its work may not show.
+SET_LIVE = Command("pct set", any_of(EARLY_CHECK, NO_PID))
+RESIZE = Command("pct resize", EARLY_CHECK, any_of(STORAGE_REFUSAL, NO_WORKER), hides_failure=True)
+# The next five take the lock or make their checks again after they have done something.
+SNAPSHOT = Command("pct snapshot", refusals_if_unchanged=ANY_ERROR)
+DELSNAPSHOT = Command("pct delsnapshot", refusals_if_unchanged=ANY_ERROR)
+CLONE = Command("pct clone", refusals_if_unchanged=any_of(EARLY_CHECK, STORAGE_REFUSAL))
+ROLLBACK = Command("pct rollback", refusals_if_unchanged=any_of(EARLY_CHECK, NO_WORKER))
+# After a rollback, the start makes its own checks. If somebody else has started the container by
+# then, it looks unchanged. A lock that was there all the time does prove it.
+ROLLBACK_AND_START = Command(
+    "pct rollback", refusals_if_unchanged=any_of(CANNOT_ROLL_BACK, "^CT is locked")
+)
+DESTROY = Command("pct destroy", EARLY_CHECK)
+START = Command("pct start", EARLY_CHECK, f"^(?!.*({NO_PID}))")
+STOP = Command("pct stop", any_of(EARLY_CHECK, NO_WORKER))
+SHUTDOWN = Command("pct shutdown", any_of(EARLY_CHECK, NO_WORKER))
+REBOOT = Command("pct reboot", any_of(EARLY_CHECK, NO_WORKER))
+HA_MANAGER = Command(
+    "ha-manager", any_of(NO_QUORUM, "in error state", "not HA managed"), acts_later=True
+)
 
 
 class Step:
-    """A command that was begun for a change, with what it printed."""
+    """A command that was started, and what it printed."""
 
-    def __init__(self, argv: list[str], exit: int | None = None, *printed: str) -> None:
+    def __init__(
+        self, command: Command, argv: list[str], exit: int | None, stdout: str, stderr: str
+    ) -> None:
+        self.command = command
         self.argv = argv
-        self.exit = exit  # minus the number of a signal that ended it; None: nobody knows
-        self.printed = "\n".join(text.strip() for text in printed if text.strip())[-MAX_DETAILS:]
-        # The lines of stdout and stderr that say something.
-        self.out, self.err = (
-            [line.strip() for line in text.split("\n") if line.strip() and not NOISE.match(line)]
-            for text in printed or ("", "")
-        )
-        self.lines = self.out + self.err
-        self.error = "".join(self.err[-1:])
+        self.exit = exit  # negative for a signal, None if it is unknown
+        self.printed = "\n".join(filter(None, [stdout.strip(), stderr.strip()]))[-MAX_DETAILS:]
+        self.out = significant_lines(stdout)
+        self.err = significant_lines(stderr)
+        errors = [line for line in self.err if not re.match(NOTICE, line)]
+        self.has_failed = exit != 0 or (command.hides_failure and bool(errors))
+        self.error = (errors or self.err or [""])[-1] if self.has_failed else ""
 
     def __str__(self) -> str:
         return shlex.join(self.argv) + ("" if self.exit is None else f": exit status {self.exit}")
 
     def refused_parameters(self) -> list[tuple[str, str]]:
-        """Return the names of parameters that pct does not take, and what is wrong with each."""
+        """Return the parameters that pct refused, and what is wrong with each."""
         if "400 Parameter verification failed." not in self.err:
             return []
         return re.findall(r"(?m)^([a-z][\w.-]*): +(.+)$", "\n".join(self.err))
 
 
-# What pct prints beside errors and warnings, sometimes after them.
-NOISE = re.compile(r"\s*(trying to acquire (cfs )?lock|OK$|Task finished with \d+ warning)")
-WARNING = re.compile("WARN: |hookscript error |Failed to remove |can't lock file ")
-# What it prints before it does anything: faults of a configuration, of the cluster file system, of
-# LVM and of storage plugins, and how a clone announces itself.
-BEFORE = re.compile(
-    r"vm \d+ - |ipcc_send_rec|WARNING: |creating a clone of |create (full|linked) clone of "
-    r"|.*(older storage API|No medium found)"
-)
-# The early checks of Proxmox, before it touches anything (PVE::API2::LXC, PVE::AbstractConfig).
-REFUSALS = {
-    404: r"^Configuration file '[^']*' does not exist$|^snapshot '[^']*' does not exist$",
-    400: r"\(reserved name\)$|^parameter '\w+' not allowed for linked clones$",
-    503: r"^cluster not ready - no quorum\?$|^Unable to load access control list",
-    409: r"^(CT|VM) (is locked|\d+ (already|not) )|^can't lock file '/(run|var)/lock/(lxc|.*migr)"
-    r"|protection mode enabled$|used in HA resources|replication job|already used$"
-    r"|container is running$|^unable to (get PID for CT|shrink disk|rollback to incomplete)"
-    r"|^can't rollback, |^you can't rollback",
-}
-# pct gave up waiting, or could not write its list of tasks: what it began may go on.
-GAVE_UP = re.compile("(?<!- )got timeout|command timed out|monitor socket|/pve/tasks/")
-# After a start, pct asks for the container's process: if there is none, it has run and ended.
-HAS_RUN = re.compile("unable to get PID|pid fd$")
+def significant_lines(text: str) -> list[str]:
+    lines = (line.strip() for line in text.split("\n"))
+    return [line for line in lines if line and not re.match(NOISE, line)]
 
 
 def outcome_of(steps: list[Step], before: Containers, now: Containers) -> Outcome:
-    """Decide what became of a change that failed; `now` is empty if it cannot be read."""
+    """Decide what became of a change that failed. `now` is empty if it cannot be read."""
     if not steps:
-        return NOTHING_DONE  # no command was begun
+        return NOTHING_DONE  # no command was started
     if any(step.exit is None or step.exit < 0 for step in steps):
         return UNKNOWN  # the connection broke, or a signal ended pct: its task may go on
     if len(steps) > 1:
-        return INCOMPLETE  # what the steps before the last one did remains
-    step = steps[0]
-    if step.exit == 0 and step.argv[1] != "resize":
-        # It was done, and what came after it failed. HA may still do what it was asked for.
-        return INCOMPLETE if step.argv[0] == "pct" else UNKNOWN
+        return INCOMPLETE  # what the earlier steps did remains
+    (step,) = steps
+    if not step.has_failed:  # what failed came after it
+        return UNKNOWN if step.command.acts_later else INCOMPLETE
     if step.refused_parameters() and "hotplug" not in step.printed:
-        return NOTHING_DONE  # pct checks parameters first
-    if any(not BEFORE.match(line) for line in step.lines if line != step.error):
+        return NOTHING_DONE  # pct checks parameters first, but reports a failed hotplug alike
+    if any(line != step.error and not re.match(PREAMBLE, line) for line in step.out + step.err):
         return INCOMPLETE  # a refusal comes alone: if pct printed more, it had begun
-    if GAVE_UP.search(step.error):
+    if re.search(GAVE_UP, step.error):
         return UNKNOWN  # what pct no longer waits for may go on
-    if is_refusal(step, before, now):
-        return NOTHING_DONE  # whatever others did to the container meanwhile
+    if re.search(step.command.refusals, step.error):
+        return NOTHING_DONE
     if not now:
         return UNKNOWN
-    if now != before or hides_work(step, before):
-        return INCOMPLETE
-    return NOTHING_DONE  # all that the command can change is as it was
+    if now == before and re.search(step.command.refusals_if_unchanged, step.error):
+        return NOTHING_DONE
+    return INCOMPLETE
 
 
-def is_refusal(step: Step, before: Containers, now: Containers) -> bool:
-    """Return whether a command ended at one of Proxmox's early checks."""
-    command = step.argv[1]
-    if not any(re.search(text, step.error) for text in REFUSALS.values()):
-        return False
-    # These take the lock again when they have done something, and a rollback checks again.
-    takes_lock_again = command in ("snapshot", "delsnapshot", "clone")
-    if command == "rollback" or (takes_lock_again and "can't lock file" in step.error):
-        return now == before and "already running" not in step.error
-    return command == "set" or not HAS_RUN.search(step.error)  # a start: it has run, and ended
-
-
-def hides_work(step: Step, before: Containers) -> bool:
-    """Return whether a command may have done what configuration and state do not show."""
-    if step.argv[1] in ("destroy", "rollback", "stop", "shutdown", "reboot"):
-        return True  # volumes may be gone, the container may have been started again
-    if step.argv[1] == "resize" or ("--memory" in step.argv and before[int(step.argv[2])].runs):
-        # These write the configuration last.
-        return bool(re.search("/etc/pve/|hotplug|already at specified", step.error))
-    return bool(HAS_RUN.search(step.error) or "lvremove" in step.error)
-
-
-# Other errors. A 503 promises that waiting helps, so its patterns are strict.
-OTHERS = {
-    503: r"^ipcc_send_rec|^pve cluster filesystem not online|'/etc/pve/|got lock request timeout$"
-    r"|storage '[^']*' is not online$|unable to activate storage '|connection check for storage",
-    409: r"(?i)is locked|already|unexpected state|did not stop|a template|too many|file exists"
-    r"|(can't|cannot|unable to) (snapshot|resize|roll ?back|clone|find any)|no such (\w+ )?volume"
-    r"|not available|no space left|out of space|free space|quota exceeded|in use|busy"
-    r"|dependent clones|is protected|replication|can't lock|running container|error opening image"
-    r"|unable to parse volume|could not (find|determine)"
-    r"|(volume|storage|dataset) ('\S+' )?(does not exist|is disabled)",
-}
-# What a resize prints if the volume has grown but its file system has not; pct still ends with 0.
-NOT_GROWN = re.compile(
-    r"Failed to update the container's filesystem|Nothing to do!"
-    r"|control message|command 'losetup |can't map rbd volume|mount ?point not attached"
-)
+# The status for an error of pct: the first that matches, otherwise 500. This does not affect the
+# outcome. A 503 promises that waiting helps, so its patterns are strict.
+STATUSES = [
+    (404, NOT_FOUND),
+    (400, INVALID),
+    (409, CONFLICT),
+    (503, any_of(NO_QUORUM, STORAGE_AWAY, NO_WORKER, "got lock request timeout$")),
+    (503, any_of("^ipcc_send_rec", "^pve cluster filesystem not online", "'/etc/pve/")),
+    (
+        409,
+        any_of(
+            r"(?i)is locked|can't lock|already|unexpected state|did not stop|running container",
+            r"(can't|cannot|unable to) (snapshot|resize|roll ?back|clone|find any|get PID)",
+            r"a template|too many|file exists|not available|in use|busy|dependent clones",
+            r"no space left|out of space|free space|quota exceeded|is protected|replication",
+            r"no such (\w+ )?volume|error opening image|unable to parse volume",
+            r"(volume|storage|dataset) ('\S+' )?(does not exist|is disabled)",
+            r"could not (find|determine)",
+        ),
+    ),
+]
 PCT_NAMES = {"newid": "new_vm_id", "hostname": "new_vm_name", "snapname": "snapshot_name"}
 
 
-def explain(step: Step, otherwise: str = "") -> ApiError:
-    """Return why a command failed; `otherwise` is the error if it printed none."""
+def explain(step: Step) -> ApiError:
+    """Return why a command failed."""
     log.warning("failed: %s: %s", step, step.printed)
-    parameters = step.refused_parameters()
-    if parameters:
-        error = "; ".join(f"{PCT_NAMES.get(name, name)}: {what}" for name, what in parameters)
-        status = 409 if "hotplug" in error else 400  # a running container did not take it
-        return ApiError(status, error, details=step.printed)
-    error = step.error or otherwise or str(step)
-    # The program that failed says why, after its name: "mount: can't read superblock …".
-    program = re.search(r"command '(?:\S*/)?([\w.-]+) .*exit code \d+", error)
-    if program:
-        said = (line for line in step.lines if line.startswith(f"{program[1]}: "))
-        error = next(said, error)
-    known = [*REFUSALS.items(), *OTHERS.items()]
-    status = next((status for status, text in known if re.search(text, error)), 500)
-    return ApiError(status, error, details=step.printed)
+    if parameters := step.refused_parameters():
+        message = "; ".join(f"{PCT_NAMES.get(name, name)}: {what}" for name, what in parameters)
+        status = 409 if "hotplug" in message else 400  # the running container did not accept it
+        return ApiError(status, message, step.printed)
+    message = step.error or str(step)
+    # A program that pct ran gives the reason after its name: "mount: can't read superblock …".
+    if program := re.search(r"command '(?:\S*/)?([\w.-]+) .*exit code \d+", message):
+        reasons = (line for line in step.out + step.err if line.startswith(f"{program[1]}: "))
+        message = next(reasons, message)
+    status = next((status for status, pattern in STATUSES if re.search(pattern, message)), 500)
+    return ApiError(status, message, step.printed)
 
 
 # Commands: `execute` is the only place that starts a process
@@ -1169,29 +1226,37 @@ class ResultUnknown(ApiError):
         super().__init__(504, message)
 
 
-def run_on(node: Node, argv: list[str], timeout: int | None = None) -> Step:
+def run_on(node: Node, command: Command, arguments: list[str], timeout: int | None = None) -> Step:
     """Run a command on a node and return how it ended, or raise NotStarted or ResultUnknown."""
-    label = " ".join(argv[:2] if argv[0] == "pct" else argv[:1])
+    argv = [*command.name.split(), *arguments]
     where = "" if node.local else f" on node '{node.name}'"
     started = time.monotonic()
     try:
-        step = execute(argv, timeout) if node.local else execute_over_ssh(node, argv, timeout)
+        ended = execute(argv, timeout) if node.local else execute_over_ssh(node, argv, timeout)
     except (NotStarted, ResultUnknown) as error:
         log.warning("%s%s: %s", shlex.join(argv), where, error.message)
         result = "not_started" if isinstance(error, NotStarted) else "timeout"
-        metrics.count(Metric.COMMANDS, command=label, result=result)
+        metrics.count(Metric.COMMANDS, command=command.name, result=result)
         raise
+    step = Step(command, argv, ended.exit, ended.stdout, ended.stderr)
     seconds = time.monotonic() - started
     log.info("ran %s%s: exit %d in %.3f s", shlex.join(argv), where, step.exit, seconds)
-    metrics.count(Metric.COMMANDS, command=label, result="failed" if step.exit else "ok")
-    metrics.observe(Metric.COMMAND_DURATION, seconds, command=label)
+    result = "failed" if step.has_failed else "ok"
+    metrics.count(Metric.COMMANDS, command=command.name, result=result)
+    metrics.observe(Metric.COMMAND_DURATION, seconds, command=command.name)
     return step
+
+
+class Output(NamedTuple):
+    exit: int  # negative for a signal
+    stdout: str
+    stderr: str
 
 
 hung: list[subprocess.Popen[bytes]] = []  # killed, but blocked in the kernel
 
 
-def execute(argv: list[str], timeout: int | None) -> Step:
+def execute(argv: list[str], timeout: int | None) -> Output:
     """Start a process and wait for it. Only a read has a timeout: a change is never killed."""
     hung[:] = [process for process in hung if process.poll() is None]
     if any(process.args == argv for process in hung):
@@ -1222,10 +1287,10 @@ def execute(argv: list[str], timeout: int | None) -> Step:
             hung.append(process)
             raise ResultUnknown(f"Timed out after {timeout} s") from None
         texts = [os.pread(file.fileno(), 1 << 24, 0) for file in (out, err)]
-        return Step(argv, process.returncode, *(text.decode(errors="replace") for text in texts))
+        return Output(process.returncode, *(text.decode(errors="replace") for text in texts))
 
 
-def execute_over_ssh(node: Node, argv: list[str], timeout: int | None) -> Step:
+def execute_over_ssh(node: Node, argv: list[str], timeout: int | None) -> Output:
     """Run a command on another node, with the SSH options of Proxmox's tools (PVE::SSHInfo)."""
     if not node.online or not node.address:
         raise NotStarted(f"Node '{node.name}' is offline")
@@ -1247,26 +1312,25 @@ def execute_over_ssh(node: Node, argv: list[str], timeout: int | None) -> Step:
     for option in options:
         ssh += ["-o", option]
     script = shlex.join(["sh", "-c", REMOTE, "sh", *argv])
-    step = execute([*ssh, f"root@{node.address}", "--", script], timeout)
-    step.argv = argv
-    if step.exit == 255 and any(map(NO_LOGIN.search, step.err)):
-        raise NotStarted(f"SSH login to node '{node.name}' failed", step.printed)
-    if step.exit == 255:
+    output = execute([*ssh, f"root@{node.address}", "--", script], timeout)
+    if output.exit == 255 and NO_LOGIN.search(output.stderr):
+        raise NotStarted(f"SSH login to node '{node.name}' failed", output.stderr.strip())
+    if output.exit == 255:
         raise ResultUnknown(f"The SSH connection to node '{node.name}' was lost during a command")
-    if step.exit and step.exit > 128:
-        step.exit = 128 - step.exit  # a signal ended it there
-    return step
+    if output.exit > 128:  # a signal ended the command there
+        return output._replace(exit=128 - output.exit)
+    return output
 
 
 # Commands that only read
 
 
-def run_to_read(node: Node, argv: list[str]) -> Step:
+def run_to_read(node: Node, name: str, arguments: list[str]) -> Step:
     """Run a command that changes nothing, so it may be killed, and a client may always retry."""
     try:
-        return run_on(node, argv, config.proxmox.read_timeout_seconds)
+        return run_on(node, Command(name), arguments, config.proxmox.read_timeout_seconds)
     except (NotStarted, ResultUnknown) as error:
-        message = f"{argv[0]} on node '{node.name}': {error.message}"
+        message = f"{name} on node '{node.name}': {error.message}"
         raise ApiError(503, message, error.details) from None
 
 
@@ -1276,7 +1340,7 @@ def fetch_files(node: Node, paths: list[str]) -> list[str | None]:
     if node.local:
         check, *texts = read_texts([members, *paths])
     else:
-        step = run_to_read(node, ["grep", "-aH", "", members, *paths])
+        step = run_to_read(node, "grep", ["-aH", "", members, *paths])
         lines: dict[str, str] = defaultdict(str)
         for path, _, line in (line.partition(":") for line in step.out):
             lines[path] += line + "\n"
@@ -1309,7 +1373,7 @@ def fetch_full_pools(node: Node, needs: dict[str, int]) -> list[str]:
         if storage in needs:
             pool = f"{names.get('vgname')}/{names.get('thinpool')}"
             command = f"lvs --noheadings --nosuffix --units=b -o lv_size,data_percent {pool}"
-            step = run_to_read(node, command.split())
+            step = run_to_read(node, "lvs", command.split()[1:])
             for size, percent in re.findall(r"(?m)^(\d+) +([\d.]+)$", "\n".join(step.out)):
                 if int(size) * (99.9 - float(percent)) / 100 <= needs[storage]:
                     full.append(storage)
@@ -1329,7 +1393,7 @@ def check_health() -> Annotated[Response, Health]:
         if started < last_health[0] + HEALTH_SECONDS:
             return last_health[1]
         try:
-            step = run_to_read(Node("localhost"), ["pct", "list"])
+            step = run_to_read(Node("localhost"), "pct list", [])
             error = explain(step).message if step.exit else None
         except ApiError as raised:
             error = raised.message

@@ -2085,11 +2085,11 @@ def fail_change(start_shared):
         ),
         "stop, lock timeout": ("stop", True, OLD_FILE_LOCK, GETS_LOCKED, 409),
         "reboot, not running": ("reboot", True, "VM 104 not running", STOPS, 409),
-        "clone, no quorum": ("clone", False, NO_QUORUM, {"running": True}, 503),
         # pct refuses, and the container is unchanged.
+        "clone, no quorum": ("clone", False, NO_QUORUM, {}, 503),
         "clone from a snapshot, no quorum": ("clone", True, NO_QUORUM, {}, 503),
         "snapshot, lock timeout": ("snapshot", True, FILE_LOCK, {}, 409),
-        "rollback, lock timeout": ("rollback", True, FILE_LOCK, {}, 409),
+        "rollback, lock timeout": ("rollback", False, FILE_LOCK, {}, 409),
         "rollback, not the newest": (
             "rollback", True, "can't rollback, 'old' is not most recent snapshot", {}, 409
         ),
@@ -2123,6 +2123,8 @@ def test_a_failure_without_effect_is_nothing_done(
             "snapshot", True, FILE_LOCK, {"lock": "snapshot", "stdout": "made\n"}, 409
         ),
         "rollback, lock timeout": ("rollback", True, FILE_LOCK, STOPS, 409),
+        "rollback, lock timeout of its start": ("rollback", True, FILE_LOCK, {}, 409),
+        "clone, no quorum": ("clone", False, NO_QUORUM, {"running": True}, 500),
         "rollback, no quorum": ("rollback", True, NO_QUORUM, STOPS, 500),
         "rollback, already running": ("rollback", True, "CT 104 already running", {}, 409),
         # The container has changed.
