@@ -406,8 +406,8 @@ def clone(
     if source.runs and full is False:
         raise ApiError(409, f"VM {vm_id} runs, so only a full clone is possible")
     needs = space_for(source, storage) if full or not source.conf.flag("template") else {}
-    if too_small := fetch_full_pools(source.node, needs):
-        raise ApiError(409, f"VM {vm_id} does not fit on storage '{too_small[0]}'")
+    if too_small := find_full_pool(change, needs):
+        raise ApiError(409, f"VM {vm_id} does not fit on storage '{too_small}'")
     with snapshot_if_running(change) as snapshot:
         step = change.pct(
             CLONE,
@@ -417,20 +417,16 @@ def clone(
             full=full,
             snapname=snapshot,
         )
-    # If a thin pool fills up, pct may end with 0 although files are missing or broken.
-    is_full = fetch_full_pools(source.node, dict.fromkeys(needs, 0))
-    if is_full or "/etc not present in CT" in step.printed:
-        error = f"The clone {new_vm_id} is broken: its storage has filled up"
-        raise ApiError(500, error, details=step.printed)
+    # If a thin pool fills up, pct may exit 0 although files are missing or corrupt.
+    if find_full_pool(change, dict.fromkeys(needs, 0)) or "/etc not present in CT" in step.printed:
+        message = f"The clone {new_vm_id} is corrupt, because its storage has filled up"
+        raise ApiError(500, message, step.printed)
     if source.conf.flag("protection"):
         change.warn(f"VM {new_vm_id} is protected like its source: it cannot be deleted")
     if ip:
         set_address(change, new_vm_id, ip, gateway)
-    if start is None:
-        start = not address_in_use(change, new_vm_id)
-    if start:
-        set_power(change, START, new_vm_id)
-    return Cloned(vm_id=new_vm_id, started=start)
+    started = start is not False and start_clone(change, new_vm_id, force=bool(start))
+    return Cloned(vm_id=new_vm_id, started=started)
 
 
 def free_ids() -> Iterator[int]:
@@ -453,6 +449,22 @@ def space_for(ct: Container, storage: str | None) -> dict[str, int]:
             used = report.usage.disk_used if report and name == "rootfs" else None
             needs[storage or disk.storage] += used or 0
     return needs
+
+
+def find_full_pool(change: Change, needs: dict[str, int]) -> str | None:
+    """Return an LVM-thin storage that has no room for so many bytes, if there is one.
+
+    Only these can fill up unnoticed: other storages refuse what does not fit.
+    """
+    for storage, options in storages_of_type("lvmthin").items():
+        if storage in needs:
+            pool = f"{options.get('vgname')}/{options.get('thinpool')}"
+            free = fetch_free_bytes(change.node, pool)
+            if free is None:
+                change.warn(f"Could not check with lvs whether storage '{storage}' is full")
+            elif free <= needs[storage]:
+                return storage
+    return None
 
 
 TEMPORARY_SNAPSHOT = "autoscale_clone_"  # and eight random digits
@@ -491,22 +503,43 @@ def set_address(change: Change, vm_id: int, ip: str, gateway: str) -> None:
         change.warn(f"VM {vm_id} has a static address and no gateway")
 
 
-def address_in_use(change: Change, vm_id: int) -> bool:
-    """Return whether another running container has a static address of this one, and warn."""
+starting: dict[IPAddress, int] = {}  # static addresses of the clones that are being started
+
+
+def start_clone(change: Change, vm_id: int, force: bool) -> bool:
+    """Start a clone and return True, unless a running container has one of its static addresses."""
     addresses = change.fetch_now()[vm_id].static_addresses()
+    # Claim the addresses first, so that two simultaneous clones cannot both find them unused.
+    claims = {address: starting.setdefault(address, vm_id) for address in addresses}
+    try:
+        rivals = ((other, address) for address, other in claims.items() if other != vm_id)
+        conflict = None if force else next(rivals, None) or find_running_with(addresses, vm_id)
+        if conflict:
+            other, address = conflict
+            change.warn(
+                f"VM {vm_id} was not started, because VM {other} has the same address {address};"
+                " if it has onboot set, it still starts with the node"
+            )
+            return False
+        set_power(change, START, vm_id)
+        return True
+    finally:
+        for address, owner in claims.items():
+            if owner == vm_id:
+                del starting[address]
+
+
+def find_running_with(addresses: set[IPAddress], own_id: int) -> tuple[int, IPAddress] | None:
+    """Return another container that runs with one of these static addresses, and the address."""
     for other in containers_on(managed_nodes()):
         shared = addresses & other.static_addresses()
-        if not shared or other.vm_id == vm_id:
+        if not shared or other.vm_id == own_id:
             continue
-        with suppress(ApiError):  # if its node does not answer, it may run
+        with suppress(ApiError):  # if its node does not respond, it may be running
             if not fetch_containers(other.node, [other.vm_id])[other.vm_id].runs:
                 continue
-        same = f"VM {other.vm_id} has the same address {min(shared)}"
-        change.warn(
-            f"Not started: {same}. With onboot, VM {vm_id} starts with the host all the same"
-        )
-        return True
-    return False
+        return other.vm_id, min(shared, key=str)
+    return None
 
 
 @endpoint("DELETE", "/clone/delete", "Deleted VM {vm_id}", is_heavy=True)
@@ -1363,21 +1396,20 @@ def fetch_containers(node: Node, vm_ids: list[int]) -> Containers:
     return containers
 
 
-def fetch_full_pools(node: Node, needs: dict[str, int]) -> list[str]:
-    """Return those storages that are thin pools and have no more free bytes than are needed.
-
-    Only these can fill up unnoticed: other storages refuse what does not fit.
-    """
-    full = []
-    for storage, names in storages_of_type("lvmthin").items():
-        if storage in needs:
-            pool = f"{names.get('vgname')}/{names.get('thinpool')}"
-            command = f"lvs --noheadings --nosuffix --units=b -o lv_size,data_percent {pool}"
-            step = run_to_read(node, "lvs", command.split()[1:])
-            for size, percent in re.findall(r"(?m)^(\d+) +([\d.]+)$", "\n".join(step.out)):
-                if int(size) * (99.9 - float(percent)) / 100 <= needs[storage]:
-                    full.append(storage)
-    return full
+def fetch_free_bytes(node: Node, pool: str) -> float | None:
+    """Return how much can still be written to a thin pool, or None if lvs does not say."""
+    columns = "lv_size,data_percent,metadata_percent,lv_attr"
+    step = run_to_read(
+        node, "lvs", ["--noheadings", "--nosuffix", "--units=b", "-o", columns, pool]
+    )
+    found = re.search(r"(?m)^(\d+) +([\d.]+) +([\d.]+) +(\S{10})$", "\n".join(step.out))
+    if not found:
+        return None
+    size, data_percent, metadata_percent = map(float, found.groups()[:3])
+    # The ninth attribute is the pool's health: Failed, out of Data space, Metadata read-only.
+    if metadata_percent >= 99.9 or found[4][8] in "FDM":
+        return 0
+    return size * (99.9 - data_percent) / 100
 
 
 last_health = -math.inf, Response(503, b"", {})
@@ -1994,9 +2026,12 @@ class Container:
         sections = split_sections(self.text)
         return parse_section_cached(sections[""] + sections.get(PENDING, ""))
 
-    def static_addresses(self) -> set[str]:
-        addresses = self.conf.network_options("ip") + self.conf.network_options("ip6")
-        return {address.partition("/")[0] for address in addresses if "/" in address}
+    def static_addresses(self) -> set[IPAddress]:
+        addresses = set()
+        for text in self.conf.network_options("ip") + self.conf.network_options("ip6"):
+            with suppress(ValueError):  # dhcp, auto or manual
+                addresses.add(parse_ip(text.partition("/")[0]))
+        return addresses
 
 
 PENDING = "pve:pending"

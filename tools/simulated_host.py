@@ -307,13 +307,17 @@ class Host:
         for vm_id in commands.read_record(self.directory / "state/ha"):
             commands.update_ha(self.directory, vm_id)
 
-    def fill_pool(self, pool, data_percent, metadata_percent=1.5, node=None):
-        """Set the usage of a thin pool, such as "pve/data". Each pool has 100 GB."""
+    def fill_pool(self, pool, data_percent, metadata_percent=1.5, node=None, health="-"):
+        """Set the usage of a thin pool, such as "pve/data". Each pool has 100 GB.
+
+        `health` is the ninth character of lv_attr, such as M for read-only metadata.
+        """
         name = f"pool.{node or self.name}.{pool.replace('/', '.')}"
         columns = {
             "lv_size": str(100 * GIB),
             "data_percent": f"{data_percent:.2f}",
             "metadata_percent": f"{metadata_percent:.2f}",
+            "lv_attr": f"twi-aotz{health}-",
         }
         commands.write_record(self.directory / "state" / name, columns)
 
