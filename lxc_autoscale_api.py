@@ -348,7 +348,7 @@ def roll_back(change: Change, vm_id: int, snapshot_name: str) -> None:
     """Roll a container back to a snapshot; if it was running, it is started again."""
     if snapshot_name not in change.ct.snapshots():
         raise ApiError(404, f"VM {vm_id} has no snapshot '{snapshot_name}'")
-    with stopped_by_ha(change):
+    with stopped_by_ha(change, snapshot_name):
         if change.ct.runs:  # pct starts it, so that happens even if the daemon is killed meanwhile
             step = change.pct(ROLLBACK_AND_START, snapshot_name, start=True)
             wait_until(change, vm_id, True, step)
@@ -569,7 +569,11 @@ def shut_down_container(change: Change, vm_id: int, timeout: int = 60) -> None:
 @endpoint("POST", "/power/reboot", "Rebooted VM {vm_id}")
 def reboot_container(change: Change, vm_id: int, timeout: int = 60) -> None:
     """Let a container shut down, or kill it after the timeout, and start it."""
-    change.ct.refuse_if_locked(harmless="mounted")  # pct would stop it, and then could not start it
+    change.ct.refuse_if_locked(harmless="mounted")  # pct would stop it, and then fail to start it
+    ha = ha_state(vm_id)
+    is_stopping = ha and (ha.wanted == "stopped" or ha.state == "request_stop" or ha.has_request)
+    if change.ct.runs and is_stopping:
+        raise ApiError(409, f"Proxmox HA has been told to stop or move VM {vm_id}")
     step = change.pct(REBOOT, timeout=timeout)
     wait_until(change, vm_id, True, step)
 
@@ -580,26 +584,33 @@ def reboot_container(change: Change, vm_id: int, timeout: int = 60) -> None:
 def set_power(change: Change, command: Command, vm_id: int, **options: Any) -> None:
     """Start or stop a container. If it is in that state already, that is only a warning."""
     runs = command is START
+    already = f"VM {vm_id} is already {'running' if runs else 'stopped'}"
     if ha_state(vm_id):
         if not set_power_through_ha(change, vm_id, runs, options.get("timeout", 0)):
-            change.warn(f"VM {vm_id} is already {'running' if runs else 'stopped'}")
+            change.warn(already)
         return
-    ct = change.fetch_now()[vm_id]
-    if ct.runs == runs:
-        lock = f" and locked ({ct.conf.lock})" if ct.conf.lock else ""
-        change.warn(f"VM {vm_id} is already {'running' if runs else 'stopped'}{lock}")
+    if is_settled(change.fetch_now()[vm_id], runs):
+        change.warn(already)
         return
     try:
         step = change.pct(command, vm_id=vm_id, **options)
         wait_until(change, vm_id, runs, step)
     except ApiError as error:
-        if change.fetch_now()[vm_id].runs == runs:  # somebody else was quicker
+        if is_settled(change.fetch_now()[vm_id], runs):  # somebody else was quicker
             change.warn(error.message)
         elif re.search(NO_PID, error.message):  # an OCI image that runs a job
             message = f"VM {vm_id} started, and exited at once"
             raise ApiError(500, message, error.details) from None
         else:
             raise
+
+
+def is_settled(ct: Container, runs: bool) -> bool:
+    """Return whether a container is in a state; raise if it is only stopped for a task."""
+    if not runs and not ct.runs and ct.conf.lock in ("backup", "migrate", "rollback"):
+        reason = f"is locked ({ct.conf.lock}), and that task may start it again"
+        raise ApiError(409, f"VM {ct.vm_id} {reason}; retry when the task has ended")
+    return ct.runs == runs
 
 
 def wait_until(change: Change, vm_id: int, runs: bool, step: Step) -> None:
@@ -614,7 +625,7 @@ def wait_until(change: Change, vm_id: int, runs: bool, step: Step) -> None:
         time.sleep(1)
 
 
-# In these states of a service, HA drops a request to stop it.
+# States of a service from which HA may not settle soon.
 HA_BUSY = ("freeze", "migrate", "relocate", "request_start_balance", "fence", "recovery")
 
 
@@ -643,8 +654,10 @@ def set_power_through_ha(
                 raise ApiError(503, f"VM {vm_id} is in HA state {ha.state}; retry later")
         if time.monotonic() > deadline:
             raise ApiError(500, f"Proxmox HA has not {goal} VM {vm_id} in time (state {ha.state})")
+        # HA drops a request to stop a service that it does not yet consider started.
+        would_obey = not ha.has_request and (runs or ha.state == "started")
         # Only one request is sent, so that an administrator who overrules it wins.
-        if not is_requested and ha.wanted != goal and not ha.has_request:
+        if not is_requested and ha.wanted != goal and would_obey:
             if runs:
                 change.run(HA_MANAGER, ["set", f"ct:{vm_id}", "--state", "started"])
             else:
@@ -655,14 +668,14 @@ def set_power_through_ha(
 
 
 @contextmanager
-def stopped_by_ha(change: Change) -> Iterator[None]:
+def stopped_by_ha(change: Change, snapshot_name: str) -> Iterator[None]:
     """Keep a container stopped in Proxmox HA, which would start it in the middle of a rollback."""
     vm_id = change.vm_id
     ha = ha_state(vm_id)
     if not ha or not (change.ct.runs or "started" in (ha.wanted, ha.state)):
         yield
         return
-    change.ct.refuse_if_locked()  # pct would refuse too, but only after HA has stopped it
+    refuse_impossible_rollback(change.ct, snapshot_name)
     try:
         set_power_through_ha(change, vm_id, runs=False)
         yield
@@ -673,6 +686,21 @@ def stopped_by_ha(change: Change) -> Iterator[None]:
             if not change.fetch_now()[vm_id].conf.lock:
                 set_power_through_ha(change, vm_id, runs=True, may_refuse=False)
                 change.repairs.remove(restart)
+
+
+def refuse_impossible_rollback(ct: Container, name: str) -> None:
+    """Make the checks that pct makes before it stops a container (PVE::AbstractConfig)."""
+    ct.refuse_if_locked()
+    snapshots = ct.snapshots()
+    if state := snapshots[name].values.get("snapstate"):
+        raise ApiError(409, f"Snapshot '{name}' is incomplete (snapstate {state})")
+    zfs = storages_of_type("zfspool")
+    volumes = {disk.volume for disk in snapshots[name].disks.values() if disk.storage in zfs}
+    for other_name, other in snapshots.items():
+        is_newer = other.values.get("parent") == name
+        if is_newer and volumes & {disk.volume for disk in other.disks.values()}:
+            reason = "ZFS can only roll back to the most recent snapshot"
+            raise ApiError(409, f"{reason}, and '{other_name}' is newer than '{name}'")
 
 
 # A change: the work on a container
