@@ -877,6 +877,8 @@ def carry_out(operation: Operation) -> Result:
     """Wait for an operation's turn, check that it may still be done, and change the container."""
     route, vm_id = operation.route, operation.vm_id
     try:
+        # It may wait for an hour, in which another container may get the same id.
+        meant = None if operations.is_created_ahead(operation) else find(vm_id).mac_addresses()
         operations.wait_for_turn(operation)
         route.check(**operation.parameters)  # the configuration may have been reloaded
         node = find(vm_id).node
@@ -886,6 +888,10 @@ def carry_out(operation: Operation) -> Result:
         if "new_vm_id" in route.parameters and not operation.clone_id:
             operations.reserve_id(operation, free_ids())
         before = fetch_containers(node, operation.vm_ids)
+        found = before[vm_id].mac_addresses()
+        if meant is not None and found != meant and not found & meant:
+            reason = "has other MAC addresses than when this request was queued"
+            raise ApiError(409, f"VM {vm_id} {reason}, so it is probably another container")
     except ApiError as error:
         return failure(error, NOTHING_DONE)
     change = Change(vm_id, before, partial(operations.set_busy, operation))
@@ -947,6 +953,11 @@ class OperationQueue:
             log.exception("internal error in %s", operation)
         finally:  # otherwise its container would be blocked for good
             self.end(operation, result)
+
+    def is_created_ahead(self, operation: Operation) -> bool:
+        """Return whether an earlier operation is to create this one's container, as a clone."""
+        with self.lock:
+            return any(other.clone_id == operation.vm_id for other in operation.ahead)
 
     def wait_for_turn(self, operation: Operation) -> None:
         with self.lock:
@@ -2053,6 +2064,11 @@ class Container:
         """Return its settings with the pending changes applied."""
         sections = split_sections(self.text)
         return parse_section_cached(sections[""] + sections.get(PENDING, ""))
+
+    def mac_addresses(self) -> set[str]:
+        """Return what identifies a container. Its snapshots count, since it may be rolled back."""
+        sections = [self.conf, *self.snapshots().values()]
+        return {mac.upper() for section in sections for mac in section.network_options("hwaddr")}
 
     def static_addresses(self) -> set[IPAddress]:
         addresses = set()

@@ -2884,7 +2884,7 @@ def test_a_file_that_hangs_does_not_delay_other_requests(start):
         api.background(api.get, "/resource/vm/list"),
         api.background(change, api, "set", 105),
     ]
-    wait_for_states(api, ["running"], 105)
+    wait_for_states(api, ["waiting"], 105)
     assert api.get("/routes").status == 200
     assert change(api, "set").status == 200
     assert not any(request.done() for request in hanging)
