@@ -430,12 +430,19 @@ def clone(
 
 
 def free_ids() -> Iterator[int]:
-    """Return the ids for a new clone, the lowest first: allowed, and free in the cluster."""
-    taken = {*guests(), *config.containers.protected}
-    found = re.search(r"(?m)^next-id:(.*)", read_pve("datacenter.cfg"))
-    limits = parse_properties(found[1].strip() if found else "")
-    low, high = to_int(limits.get("lower")), to_int(limits.get("upper"))
-    ids = sorted(config.containers.allowed) or range(low or 100, high or 1000000)
+    """Return the ids that a clone may get, lowest first."""
+    rules = config.containers
+    ids: Iterable[int] = sorted(rules.allowed)
+    if not rules.allowed:
+        found = re.search(r"(?m)^next-id:(.*)", read_pve("datacenter.cfg"))
+        limits = parse_properties(found[1].strip() if found else "")
+        lower = to_int(limits.get("lower")) or MIN_ID
+        upper = to_int(limits.get("upper")) or MAX_ID + 1  # exclusive
+        if lower > MAX_ID:
+            cause = f"next-id in datacenter.cfg starts at {lower}, but ids above {MAX_ID}"
+            raise ApiError(409, f"{cause} cannot be used with this API; send new_vm_id")
+        ids = range(lower, min(upper, MAX_ID + 1))
+    taken = {*guests(), *rules.protected}
     return (vm_id for vm_id in ids if vm_id not in taken)
 
 
