@@ -1028,8 +1028,11 @@ class OperationQueue:
 
     def end(self, operation: Operation, result: Result) -> None:
         """Record the result, and wake the clients and the operations that wait for it."""
-        if operation.route.scales:
-            count_scaling(operation.route.scales, operation.vm_id, result.status)
+        try:
+            if operation.route.scales:
+                count_scaling(operation.route.scales, operation.vm_id, result.status)
+        except Exception:  # a metric must not keep the operation from ending
+            log.exception("internal error in counting %s", operation)
         with self.lock:
             operation.ended = time.monotonic()
             operation.result = result
