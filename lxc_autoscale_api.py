@@ -251,11 +251,12 @@ def endpoint(method: str, path: str, success: str = "", **options: Any) -> Calla
 @endpoint("POST", "/scale/cores", "CPU cores set to {cores} for VM {vm_id}", scales="cpu")
 def set_cores(change: Change, vm_id: int, cores: int) -> None:
     """Set a container's number of CPU cores."""
-    limits = {"cpulimit": change.ct.conf.cpulimit, "its node has no more": cpus_of(change.node)}
+    cpulimit, node_cpus = change.ct.conf.cpulimit, cpus_of(change.node)
     change.pct(SET, cores=cores)
-    for name, limit in limits.items():
-        if limit and limit < cores:
-            change.warn(f"VM {vm_id} still gets no more than {limit:g} cores ({name})")
+    if cpulimit and cpulimit < cores:
+        change.warn(f"VM {vm_id} is still limited to {cpulimit:g} cores (cpulimit)")
+    if node_cpus and node_cpus < cores:
+        change.warn(f"VM {vm_id} can use only {node_cpus} cores, because its node has no more")
     warn_of_raw_lines(change, "cpuset.cpus")
 
 
@@ -263,7 +264,10 @@ def set_cores(change: Change, vm_id: int, cores: int) -> None:
 def set_memory(change: Change, vm_id: int, memory: int, swap: int | None = None) -> None:
     """Set a container's memory, and its swap if given, in MB."""
     refuse_to_kill(change.ct, memory * MIB, change.ct.conf.swap if swap is None else swap * MIB)
+    node_memory = memory_of(change.node)
     change.pct(SET_LIVE if change.ct.runs else SET, memory=memory, swap=swap)
+    if node_memory and node_memory < memory * MIB:
+        change.warn(f"VM {vm_id} now has more memory than its node ({node_memory // MIB} MB)")
     warn_of_raw_lines(change, "memory.max")
 
 
@@ -421,8 +425,7 @@ def clone(
     if find_full_pool(change, dict.fromkeys(needs, 0)) or "/etc not present in CT" in step.printed:
         message = f"The clone {new_vm_id} is corrupt, because its storage has filled up"
         raise ApiError(500, message, step.printed)
-    if source.conf.flag("protection"):
-        change.warn(f"VM {new_vm_id} is protected like its source: it cannot be deleted")
+    warn_of_inherited_settings(change, new_vm_id)
     if ip:
         set_address(change, new_vm_id, ip, gateway)
     started = start is not False and start_clone(change, new_vm_id, force=bool(start))
@@ -495,19 +498,43 @@ def snapshot_if_running(change: Change) -> Iterator[str | None]:
             change.warnings += [error.message, *change.advice(change.fetch_now())]
 
 
+def warn_of_inherited_settings(change: Change, clone_id: int) -> None:
+    conf = change.ct.conf
+    if conf.flag("protection"):
+        change.warn(f"VM {clone_id} is protected like its source, so it cannot be deleted")
+    # pct refuses to clone a bind mount in mp0, mp1, …, but copies one in a raw line.
+    for key, value in conf.raw_lines:
+        source = re.match(r"/(?!(dev|proc|sys)\b)\S*", value)
+        if key == "lxc.mount.entry" and source:
+            change.warn(f"VM {clone_id} shares {source[0]} on the host with its source ({key})")
+
+
 def set_address(change: Change, vm_id: int, ip: str, gateway: str) -> None:
-    """Change only the addresses in net0; without hwaddr, pct would make a new one."""
+    """Change only the addresses in net0. Without its hwaddr, pct would generate a new one."""
     options = dict(change.fetch_now()[vm_id].conf.networks["net0"])
-    kind, other = ("6", "") if ":" in ip else ("", "6")
-    if "/" in options.get(f"ip{other}", ""):  # a static address belongs to the source
+    version, other = ("6", "") if ":" in ip else ("", "6")  # suffixes of the options ip and gw
+    if "/" in options.get(f"ip{other}", ""):  # that static address belongs to the source
         options[f"ip{other}"] = options[f"gw{other}"] = ""
-    options[f"ip{kind}"] = ip
+    options[f"ip{version}"] = ip
     if ip == "dhcp" or gateway:
-        options[f"gw{kind}"] = gateway
+        options[f"gw{version}"] = gateway
     net0 = ",".join(f"{name}={value}" for name, value in options.items() if value)
     change.pct(SET, vm_id=vm_id, net0=net0)
-    if ip != "dhcp" and not options.get(f"gw{kind}"):
-        change.warn(f"VM {vm_id} has a static address and no gateway")
+    if ip == "dhcp" or gateway:
+        return
+    inherited = options.get(f"gw{version}")
+    if not inherited:
+        change.warn(f"VM {vm_id} has a static address but no gateway")
+    elif not is_on_link(inherited, ip):
+        change.warn(f"VM {vm_id} has its source's gateway {inherited}, which is outside {ip}")
+
+
+def is_on_link(gateway: str, cidr: str) -> bool:
+    try:
+        address = parse_ip(gateway)
+    except ValueError:
+        return False
+    return address.is_link_local or address in ipaddress.ip_network(cidr, strict=False)
 
 
 starting: dict[IPAddress, int] = {}  # static addresses of the clones that are being started
@@ -551,8 +578,15 @@ def find_running_with(addresses: set[IPAddress], own_id: int) -> tuple[int, IPAd
 
 @endpoint("DELETE", "/clone/delete", "Deleted VM {vm_id}", is_heavy=True)
 def delete_clone(change: Change, vm_id: int) -> None:
-    """Destroy any container, running or not."""
-    change.pct(DESTROY, force=True)  # pct refuses a protected one before it stops it
+    """Destroy a container, running or stopped, whether or not it is a clone."""
+    try:
+        change.pct(DESTROY, force=True)  # pct refuses a protected container before it stops it
+    except ApiError as error:
+        if "used in HA resources" not in error.message:
+            raise
+        # pct's own message proposes its option --purge, which this API does not have.
+        message = f"VM {vm_id} is managed by Proxmox HA; first run: ha-manager remove ct:{vm_id}"
+        raise ApiError(409, message, error.details) from None
 
 
 @endpoint("POST", "/power/start", "Started VM {vm_id}")
