@@ -91,6 +91,7 @@ SAMPLE_KEY = "your-secret-api-key"
 MIN_ID, MAX_ID = 100, 999999  # of a container
 MAX_HEAD = 32768  # bytes of a request line and its headers
 MAX_BODY = 65536  # bytes of a body
+MAX_CONFIG = 1 << 20  # bytes of the configuration file
 MAX_DETAILS = 4000  # characters of a command's output in an answer
 MAX_CLIENTS = 5000  # clients that the rate limiter counts one by one
 MAX_OPERATIONS = 1000  # that are remembered, and that may wait without a client
@@ -3910,12 +3911,14 @@ def read_config(path: str) -> Config:
     """Read and check a configuration file."""
     try:
         with open(path, "rb") as file:
-            raw = file.read()
+            raw = file.read(MAX_CONFIG + 1)
         service = "/run/credentials/lxc_autoscale_api.service"  # LoadCredential=api_key:…
         directory = os.environ.get("CREDENTIALS_DIRECTORY", service)
         credential = (read_text(f"{directory}/api_key") or "").strip()
     except OSError as error:
         raise ConfigError(f"{error.filename or path}: cannot be read: {error.strerror}") from None
+    if len(raw) > MAX_CONFIG:
+        raise ConfigError(f"{path}: is larger than {MAX_CONFIG} bytes; is it the right file?")
     # Windows saves UTF-16 with a byte order mark. A comment may be in any encoding.
     wide = raw.startswith((b"\xff\xfe", b"\xfe\xff"))
     text = raw.decode("utf-16", "replace") if wide else raw.decode("utf-8-sig", "surrogateescape")
@@ -4014,20 +4017,16 @@ class Document:
         self.errors.setdefault(line, f"{name} {error}")
 
 
-def yaml_text(first: str, end: str) -> str:
-    """Return a pattern for a quoted or plain text that begins and ends as YAML allows."""
-    return rf"""(?:"((?:[^"\\]|\\.)*)"|'((?:[^']|'')*)'
-        |((?:[^\s\-?:,\[\]{{}}#&*!|>'"%@`]|[{first}](?=[^\s{end}]))
-        (?:[^\s:#{end}]|:(?=[^\s{end}])|(?<=\S)\#|[ ]+(?=[^\s#{end}]))*))"""
-
-
-YAML_ITEM = re.compile(yaml_text("-", r",?\[\]{}"), re.VERBOSE)
-# What may follow `key:` or `-`: nothing, a text or a list of texts in brackets, and a comment.
-YAML_VALUE = re.compile(
-    rf"""[ ]*(?:{yaml_text(":?-", "")}|\[((?:[ ]*{YAML_ITEM.pattern}[ ]*(?:,|(?=\])))*)[ ]*\])?
-    [ ]*(?:(?<=[ ])\#.*)?""",
-    re.VERBOSE,
+QUOTED = re.compile(r'"((?:[^"\\]|\\.)*)"' + r"|'((?:[^']|'')*)'")
+# A plain string does not begin with one of YAML's indicators, and ends before `: ` or ` #`. In
+# brackets, it also ends before a comma, a question mark or a bracket.
+FIRST_CHARACTER = r"""[^\s\-?:,\[\]{}#&*!|>'"%@`]"""
+PLAIN = re.compile(rf"(?:{FIRST_CHARACTER}|[-?:](?=\S))(?:[^\s:]|:(?=\S)| +(?=[^\s#]))*")
+END = r"\s,?\[\]{}"
+PLAIN_IN_BRACKETS = re.compile(
+    rf"(?:{FIRST_CHARACTER}|-(?=[^{END}]))(?:[^:{END}]|:(?=[^{END}])| +(?=[^#{END}]))*"
 )
+EXPECTED_VALUE = "expected a string or a [list, of, strings]; the value may need quotes"
 YAML_KEY = re.compile(r"""([A-Za-z_][\w.-]*|"[^"\\]+"|'[^']+') *:(?= |$)""", re.ASCII)
 HEX = "[0-9A-Fa-f]"
 YAML_ESCAPE = re.compile(rf"\\(?:x({HEX}{{2}})|u({HEX}{{4}})|U({HEX}{{8}})|(.))")
@@ -4036,33 +4035,57 @@ YAML_ESCAPE = re.compile(rf"\\(?:x({HEX}{{2}})|u({HEX}{{4}})|U({HEX}{{8}})|(.))"
 def unescape(escape: re.Match[str]) -> str:
     code = escape[1] or escape[2] or escape[3]
     if int(code or "0", 16) > sys.maxunicode or (not code and escape[4] not in ' "/\\'):
-        raise ValueError("no escape of YAML; write a backslash twice")
+        raise ValueError("unknown escape sequence; write a backslash as \\\\")
     return chr(int(code, 16)) if code else escape[4]
 
 
-def yaml_scalar(found: re.Match[str]) -> str | None:
-    """Return the text that a match stands for, None for `null`."""
-    double, single, text = found.groups()[:3]
-    if double is not None:
-        text = YAML_ESCAPE.sub(unescape, double)
-    elif single is not None:
-        text = single.replace("''", "'")
-    elif text in (None, "~", "null", "Null", "NULL"):
-        return None
-    elif re.fullmatch("[-+]?0[0-7_]+", text):
-        raise ValueError("an octal number in YAML; put it in quotes")
-    if not text.isprintable():
-        raise ValueError("a text that is not UTF-8, or a control character")
-    return re.sub(r"^\+(?=[0-9]{1,9}$)", "", text)  # a number
+def yaml_scalar(text: str, start: int, plain: re.Pattern[str]) -> tuple[str | None, int]:
+    """Return the string at a position, or None for null, and the position after it."""
+    if found := QUOTED.match(text, start):
+        double, single = found.groups()
+        value = single.replace("''", "'") if double is None else YAML_ESCAPE.sub(unescape, double)
+    elif found := plain.match(text, start):
+        value = found[0]
+        if value in ("~", "null", "Null", "NULL"):
+            return None, found.end()
+        if re.fullmatch("[-+]?0[0-7_]+", value):
+            raise ValueError("YAML reads a number with a leading 0 as octal; put it in quotes")
+    else:
+        raise ValueError(EXPECTED_VALUE)
+    if not value.isprintable():
+        raise ValueError("the value has a control character, or is not UTF-8")
+    return re.sub(r"^\+(?=[0-9]{1,9}$)", "", value), found.end()  # +5 is 5
 
 
 def yaml_value(text: str) -> list[str | None] | str | None:
-    found = YAML_VALUE.fullmatch(text)
-    if not found:
-        raise ValueError("expected a text or a [list, of, texts]; it may need quotes")
-    if found[4] is not None:
-        return [yaml_scalar(item) for item in YAML_ITEM.finditer(found[4])]
-    return yaml_scalar(found)
+    """Parse what follows `key:` or `-`: nothing, a string or a [list], then perhaps a comment."""
+    value: list[str | None] | str | None
+    position = skip_spaces(text, 0)
+    if text.startswith("[", position):
+        value = []
+        position = skip_spaces(text, position + 1)
+        while not text.startswith("]", position):
+            item, position = yaml_scalar(text, position, PLAIN_IN_BRACKETS)
+            value.append(item)
+            position = skip_spaces(text, position)
+            if text.startswith(",", position):
+                position = skip_spaces(text, position + 1)
+            elif not text.startswith("]", position):
+                raise ValueError("expected a comma or ] after a list item")
+        position += 1
+    elif re.fullmatch(" *| +#.*", text):
+        return None
+    else:
+        value, position = yaml_scalar(text, position, PLAIN)
+    if not re.fullmatch(" *| +#.*", text[position:]):
+        raise ValueError(EXPECTED_VALUE)
+    return value
+
+
+def skip_spaces(text: str, position: int) -> int:
+    while text.startswith(" ", position):
+        position += 1
+    return position
 
 
 def load_yaml(text: str) -> Document:
