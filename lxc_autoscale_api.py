@@ -3895,6 +3895,7 @@ class Config:
     proxmox: ProxmoxConfig = ProxmoxConfig()
     # Only the dataclasses above are sections of the file.
     tls: ssl.SSLContext | None = None
+    warnings: tuple[str, ...] = ()  # about what is valid, but probably not intended
 
 
 config = Config()
@@ -3907,6 +3908,12 @@ class ConfigError(Exception):
     """The configuration is invalid. The message has one line for each error."""
 
 
+SMALLEST_CONFIG = """Create it, or name another file with --config. This is enough:
+
+authentication:
+  api_key: KEY  # replace KEY with the output of: openssl rand -hex 32"""
+
+
 def read_config(path: str) -> Config:
     """Read and check a configuration file."""
     try:
@@ -3915,6 +3922,8 @@ def read_config(path: str) -> Config:
         service = "/run/credentials/lxc_autoscale_api.service"  # LoadCredential=api_key:…
         directory = os.environ.get("CREDENTIALS_DIRECTORY", service)
         credential = (read_text(f"{directory}/api_key") or "").strip()
+    except FileNotFoundError:
+        raise ConfigError(f"{path}: does not exist. {SMALLEST_CONFIG}") from None
     except OSError as error:
         raise ConfigError(f"{error.filename or path}: cannot be read: {error.strerror}") from None
     if len(raw) > MAX_CONFIG:
@@ -3925,8 +3934,17 @@ def read_config(path: str) -> Config:
     document = load_yaml(text)
     new = build_config(document, credential)
     if document.errors:
-        lines = (f"{path}:{line}: {error}" for line, error in sorted(document.errors.items()))
-        raise ConfigError("\n".join(lines))
+        lines = re.split(LINE_END, text)
+        messages = []
+        for at, message in sorted(document.errors.items()):
+            if re.search("[\xa0\udca0]", lines[at - 1]):  # in UTF-8 or Latin-1; from a web page
+                message += " (the line has a no-break space, U+00A0; replace it with a space)"
+            messages.append(f"{path}:{at}: {message}")
+        raise ConfigError("\n".join(messages))
+    if document.values.get("containers.allowed", []) in (None, ""):  # its items are commented out
+        place = f"{path}:{document.lines['containers.allowed']}"
+        warning = "containers.allowed has no items, so ALL containers may be changed"
+        return replace(new, warnings=(f"{place}: {warning}; write [] if that is intended",))
     return new
 
 
@@ -3984,13 +4002,22 @@ def load_tls(server: ServerConfig) -> ssl.SSLContext | None:
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.minimum_version = ssl.TLSVersion.TLSv1_2
     context.options |= ssl.OP_NO_RENEGOTIATION  # it costs the server more than the client
-    if None in read_texts([certificate, key]):  # with a timeout: they may be in /etc/pve
-        raise ValueError("must both be set, and name existing files")
+    if not is_readable(certificate) or not is_readable(key):
+        raise ValueError("must both be set, and name readable files")
     try:
         context.load_cert_chain(certificate, key, "")  # a key with a passphrase is an error
     except OSError as error:
         raise ValueError(f"are not a certificate and its key in PEM format: {error}") from None
     return context
+
+
+@in_time
+def is_readable(path: str) -> bool:
+    """Raise 503 if /etc/pve hangs or is disconnected, which is no fault of the configuration."""
+    try:
+        return read_text(path) is not None
+    except (IsADirectoryError, PermissionError):
+        return False
 
 
 def apply_config(new: Config) -> None:
@@ -4017,6 +4044,7 @@ class Document:
         self.errors.setdefault(line, f"{name} {error}")
 
 
+LINE_END = "\r\n?|\n"
 QUOTED = re.compile(r'"((?:[^"\\]|\\.)*)"' + r"|'((?:[^']|'')*)'")
 # A plain string does not begin with one of YAML's indicators, and ends before `: ` or ` #`. In
 # brackets, it also ends before a comma, a question mark or a bracket.
@@ -4093,7 +4121,7 @@ def load_yaml(text: str) -> Document:
     section = ""
     open_list = ""  # the setting without a value to which `- item` lines may follow
     section_indent = key_indent = item_indent = None
-    for at, line in enumerate(re.split("\r\n?|\n", text), 1):
+    for at, line in enumerate(re.split(LINE_END, text), 1):
         starts_document = not document.lines and re.fullmatch("---( +#.*)? *", line)
         if starts_document or re.fullmatch(r"\s*(#.*)?", line):
             continue
@@ -4215,11 +4243,19 @@ def reload(path: str) -> None:
     try:
         apply_config(read_config(path))
         log.info("reloaded %s; server.host and server.port need a restart", path)
+        log_config_warnings()
     except Exception as error:
         log.error(
             "not reloaded: %s", error, exc_info=not isinstance(error, (ConfigError, ApiError))
         )
     notify("READY=1")
+
+
+def log_config_warnings() -> None:
+    for warning in config.warnings:
+        log.warning("%s", warning)
+    if not config.authentication.enabled:
+        log.warning("authentication is off: anyone who reaches this port can destroy containers")
 
 
 def renew_certificate() -> None:
@@ -4251,8 +4287,7 @@ def serve(path: str) -> int:
     for task in (server.serve_forever, renew_certificate, *(file.write_forever for file in logs)):
         in_background(task)
     log.info("lxc_autoscale_api %s listens on %s, port %d", VERSION, *address)
-    if not config.authentication.enabled:
-        log.warning("whoever reaches this port can destroy containers: authentication is off")
+    log_config_warnings()
     notify("READY=1")
     number: int = signal.SIGHUP
     while number == signal.SIGHUP:
@@ -4317,6 +4352,8 @@ def main() -> int:
         early = isinstance(error, ApiError) or (glob("/etc/pve") and not glob("/etc/pve/*"))
         os._exit(1 if early else os.EX_CONFIG)  # 78: systemd does not try again
     if arguments.check_config:
+        for warning in config.warnings:
+            print(f"warning: {warning}", file=sys.stderr)
         print(f"{arguments.config}: ok")
         for key in config.authentication.all_keys:
             is_read_only = key in config.authentication.read_only_keys
