@@ -1572,7 +1572,8 @@ def status_of(observation: Observation) -> ContainerStatus:
     if runs and ct.node.local and (pid := init_of(ct.vm_id)):
         addresses = addresses_of(pid, conf.network_options("name"))
         uptime = uptime_of(pid)
-    cpus = conf.cores or conf.cpulimit or usage.cpus or cpus_of(ct.node)
+    limits = [limit for limit in (conf.cores, conf.cpulimit) if limit]
+    cpus = min(limits) if limits else usage.cpus or cpus_of(ct.node)
     share = usage.cpu_share
     if share and conf.cores and conf.cpulimit and conf.cpulimit < conf.cores:
         share *= conf.cores / conf.cpulimit  # Proxmox reports a share of the cores
@@ -2491,7 +2492,8 @@ def addresses_of(pid: int, configured: list[str]) -> list[str] | None:
     """Return a container's IP addresses, first the one at which others reach it.
 
     `configured` are the interfaces that net0, net1, … name. They come before others, such as those
-    of Docker or a VPN.
+    of Docker or a VPN. The list is empty until one of them, or the interface of the default route
+    (a bridge or VLAN inside the container), has an address.
     """
     trie = read_text(f"/proc/{pid}/net/fib_trie")
     if not trie:
@@ -2500,10 +2502,11 @@ def addresses_of(pid: int, configured: list[str]) -> list[str] | None:
     rows = re.findall(r"(?m)^(\S+)\t(\w{8})\t(?:\w+\t){5}(\w{8})", table)
     routes = [KernelRoute(int(mask, 16), int(net, 16), name) for name, net, mask in rows]
     routes.sort(key=lambda route: -bin(route.mask).count("1"))  # the longest prefix first
-    default = next((route.interface for route in routes if not route.mask), "")
+    default = next((route.interface for route in routes if not route.mask), None)
+    default = default or ipv6_default_interface(pid)
     found = ipv4_addresses(trie, routes) + ipv6_addresses(pid)
     found = [each for each in found if not (each.ip.is_loopback or each.ip.is_link_local)]
-    if not any(each.interface in configured for each in found):
+    if not any(each.interface in [*configured, default] for each in found):
         return []
     found.sort(
         key=lambda each: (
@@ -2527,6 +2530,12 @@ def ipv4_addresses(trie: str, routes: list[KernelRoute]) -> list[Address]:
         route = next(matching, KernelRoute(0, 0, ""))
         addresses.append(Address(ip, route.interface, is_weak=not route.mask))
     return addresses
+
+
+def ipv6_default_interface(pid: int) -> str | None:
+    table = read_text(f"/proc/{pid}/net/ipv6_route") or ""
+    interfaces = re.findall(r"(?m)^0{32} 00 .* (\S+)$", table)
+    return next((name for name in interfaces if name != "lo"), None)  # lo has the reject route
 
 
 def ipv6_addresses(pid: int) -> list[Address]:
@@ -2856,7 +2865,9 @@ class RateLimiter:
             if is_admitted:
                 times.append(now)
                 self.clients.move_to_end(client)
-            return Quota(is_admitted, limit - len(times), times[0] + window - now)
+            # After a reload has lowered the limit, a client may have more requests than it allows.
+            excess = max(0, len(times) - limit)
+            return Quota(is_admitted, max(0, limit - len(times)), times[excess] + window - now)
 
 
 rate_limiter = RateLimiter()
