@@ -3110,9 +3110,14 @@ def sent_parameters(route: Endpoint, request: Request) -> list[tuple[str, Any]]:
     query = [(name, value) for name, value in pairs if name != "api_key"]
     if route.method == "POST" and query:
         raise ApiError(400, "Send the parameters of a POST as JSON in the body, not in the query")
-    if route.method == "POST" or (route.method == "DELETE" and request.body):
+    # Some clients send one of these with a DELETE that has its parameters in the query.
+    has_body = (request.body or b"").strip() not in (b"", b"null", b'""')
+    if route.method == "POST" or (route.method == "DELETE" and has_body):
         return [*query, *parse_json_body(request)]
     return query
+
+
+JSON_HINT = 'the body must be an object such as {"vm_id": 104}'
 
 
 def parse_json_body(request: Request) -> tuple[tuple[str, Any], ...]:
@@ -3122,11 +3127,17 @@ def parse_json_body(request: Request) -> tuple[tuple[str, Any], ...]:
     json_type = r"(?i)([^;,]+, *)?application/json *([;,]|$)"  # some clients send two types
     if not re.match(json_type, request.headers.get("content-type", "")):
         raise ApiError(415, "The body must be JSON: send Content-Type: application/json")
-    value = None
-    with suppress(ValueError, RecursionError):
+    try:
         value = json.loads(request.body.decode("utf-8-sig"), object_pairs_hook=tuple)
+    except json.JSONDecodeError as error:
+        position = f"line {error.lineno}, column {error.colno}"
+        raise ApiError(400, f"Invalid JSON at {position}: {error.msg}; {JSON_HINT}") from None
+    except UnicodeDecodeError as error:
+        raise ApiError(400, f"Invalid JSON at byte {error.start}: the body is not UTF-8") from None
+    except (ValueError, RecursionError):  # a huge number, or deep nesting
+        value = None
     if not isinstance(value, tuple):
-        raise ApiError(400, 'Invalid JSON: the body must be an object, such as {"vm_id": 104}')
+        raise ApiError(400, f"Invalid JSON: {JSON_HINT}")
     return value
 
 
@@ -3360,9 +3371,9 @@ SIMPLE_SCHEMAS: dict[object, JSON] = {
     int: {"type": "integer"},
     float: {"type": "number"},
     bool: {"type": "boolean"},
-    JSON: {"type": "object"},
+    JSON: {"type": "object", "additionalProperties": True},
     Outcome: {"type": "string", "enum": get_args(Outcome)},
-    Bytes: {"type": "integer", "description": "in bytes"},
+    Bytes: {"type": "integer", "format": "int64", "description": "in bytes"},
     Seconds: {"type": "integer", "description": "in seconds"},
     Megabytes: {"type": "number", "description": "in MB"},
     Gigabytes: {"type": "number", "description": "in GB"},
@@ -3395,6 +3406,7 @@ def object_schema(hints: JSON, required: Collection[str], components: JSON) -> J
         "type": "object",
         "properties": {name: schema_of(kind, components) for name, kind in hints.items()},
         "required": [name for name in hints if name in required],
+        "additionalProperties": True,  # later versions may add fields
     }
 
 
@@ -3529,9 +3541,11 @@ def read_lines(file: BinaryIO) -> list[bytes]:
         lines.append(file.readline(left))
         left -= len(lines[-1])
         if left <= 0:
-            raise ApiError(431, f"The headers are longer than {MAX_HEAD} bytes")
+            raise ApiError(431, f"The request line and headers are longer than {MAX_HEAD} bytes")
         if not lines[-1].endswith(b"\n"):
-            raise ApiError(408, "The request did not arrive in time")
+            raise ApiError(408, f"The request did not arrive within {REQUEST_SECONDS} s")
+        if not lines[-1].endswith(b"\r\n"):
+            raise ApiError(400, "Invalid line ending: HTTP requires CRLF, not a bare LF")
     return lines[1:-1]
 
 
@@ -3540,7 +3554,7 @@ def parse_headers(lines: list[bytes]) -> Headers:
     for line in lines:
         parts = HEADER.fullmatch(line)
         if not parts:
-            raise ApiError(400, "Bad header: expected 'Name: value' and CR LF")
+            raise ApiError(400, "Invalid header: expected 'Name: value' on one line")
         name = parts[1].decode().lower()
         value = parts[2].decode("latin-1").strip(" \t")
         # A header may come twice, except those by which a proxy may see another request: two
@@ -3555,7 +3569,7 @@ def parse_headers(lines: list[bytes]) -> Headers:
 def read_exactly(file: BinaryIO, size: int) -> bytes:
     data = file.read(size)
     if len(data) < size:
-        raise ApiError(408, "The body did not arrive in time")
+        raise ApiError(408, f"The request body did not arrive within {REQUEST_SECONDS} s")
     return data
 
 
@@ -3564,14 +3578,16 @@ def read_body(file: BinaryIO, headers: Headers, is_http_1_0: bool) -> bytes | No
     coding = headers.get("transfer-encoding")
     if length is None and coding is None:
         return None
-    chunked = coding and coding.lower() == "chunked" and not is_http_1_0 and not length
-    if (coding and not chunked) or not re.fullmatch("[0-9]{1,15}", length or "0"):
-        raise ApiError(400, "Bad Content-Length or Transfer-Encoding")
-    too_long = ApiError(413, f"The body is longer than {MAX_BODY} bytes")
-    if int(length or 0) > MAX_BODY:
-        raise too_long
-    if not coding:
-        return read_exactly(file, int(length or 0))
+    too_long = ApiError(413, f"The request body is longer than {MAX_BODY} bytes")
+    if coding is None:
+        if not length or not re.fullmatch("[0-9]{1,15}", length):
+            raise ApiError(400, "Invalid Content-Length: must be one number of bytes")
+        if int(length) > MAX_BODY:
+            raise too_long
+        return read_exactly(file, int(length))
+    if coding.lower() != "chunked" or length is not None or is_http_1_0:
+        rule = "must be chunked, in HTTP/1.1 and without Content-Length"
+        raise ApiError(400, f"Invalid Transfer-Encoding: {rule}")
     body = bytearray()
     while line := CHUNK.fullmatch(file.readline(1024)):
         size = int(line[1], 16)
@@ -3583,7 +3599,7 @@ def read_body(file: BinaryIO, headers: Headers, is_http_1_0: bool) -> bytes | No
         body += read_exactly(file, size)
         if read_exactly(file, 2) != b"\r\n":
             break
-    raise ApiError(400, "Bad chunk")
+    raise ApiError(400, "Invalid chunk: expected its size in hexadecimal, CRLF, its data and CRLF")
 
 
 def serialize_head(response: Response, close: bool) -> bytes:
