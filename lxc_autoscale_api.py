@@ -205,6 +205,8 @@ def check_change(vm_id: int, cores: int = 0, memory: int = 0, swap: int = 0, **_
     rules = config.containers
     if vm_id in rules.protected:
         raise ApiError(403, f"VM {vm_id} is protected (containers.protected)")
+    if vm_id in rules.clone_only:
+        raise ApiError(403, f"VM {vm_id} may only be cloned (containers.clone_only)")
     if rules.allowed and vm_id not in rules.allowed:
         raise ApiError(403, f"VM {vm_id} may not be changed: it is not in containers.allowed")
     if cores > rules.max_cores:
@@ -379,7 +381,8 @@ def check_clone(
         raise ApiError(400, "Invalid new_vm_id: must differ from vm_id")
     if gateway and (ip == "dhcp" or (":" in ip) != (":" in gateway)):
         raise ApiError(400, "Invalid gateway: it requires a static ip of the same IP version")
-    check_change(vm_id)
+    if vm_id in config.containers.protected or vm_id not in config.containers.clone_only:
+        check_change(vm_id)
     if new_vm_id:
         check_change(new_vm_id)
 
@@ -446,7 +449,7 @@ def free_ids() -> Iterator[int]:
             cause = f"next-id in datacenter.cfg starts at {lower}, but ids above {MAX_ID}"
             raise ApiError(409, f"{cause} cannot be used with this API; send new_vm_id")
         ids = range(lower, min(upper, MAX_ID + 1))
-    taken = {*guests(), *rules.protected}
+    taken = {*guests(), *rules.protected, *rules.clone_only}
     return (vm_id for vm_id in ids if vm_id not in taken)
 
 
@@ -3895,6 +3898,7 @@ class LoggingConfig:
 class ContainersConfig:
     protected: tuple[int, ...] = setting((), CONTAINER_ID)
     allowed: tuple[int, ...] = setting((), CONTAINER_ID)
+    clone_only: tuple[int, ...] = setting((), CONTAINER_ID)
     max_cores: int = setting(128, PARAMETERS["cores"])
     max_memory_mb: int = setting(1048576, PARAMETERS["memory"])
 

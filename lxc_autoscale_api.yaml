@@ -51,6 +51,8 @@ containers:
   protected: []
   # If there are any here, only these can be changed; a clone's new id must be here too.
   allowed: []
+  # Containers that can be cloned, even if they are not in allowed, but not changed in any other way.
+  clone_only: []
   # The most cores that a container can be given.
   max_cores: 128
   # The most memory that a container can be given, in MB, and the most swap.
