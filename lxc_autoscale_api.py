@@ -2720,13 +2720,16 @@ def render_own_metrics() -> str:
 
 
 def render_container_metrics(observations: list[Observation]) -> str:
-    names, locks = [], []
+    names, tags, locks = [], [], []
     for ct in (seen.ct for seen in observations):
         names.append(f"{format_labels(container_id=ct.vm_id, name=ct.name)} 1")
+        for tag in dict.fromkeys(ct.conf.tags):  # Prometheus rejects a series that comes twice
+            tags.append(f"{format_labels(container_id=ct.vm_id, tag=tag)} 1")
         if ct.conf.lock:
             locks.append(f"{format_labels(container_id=ct.vm_id, lock=ct.conf.lock)} 1")
     families = [
         format_family("container_info", "Hostname of the container.", names),
+        format_family("container_tag_info", "1 for each tag of the container.", tags),
         format_family("container_locked", "1 while the container is locked.", locks),
     ]
 
