@@ -2,15 +2,16 @@
 # Install lxc_autoscale_api on a Proxmox VE host, upgrade it, or remove it. Run it as root:
 #
 #   sh install.sh                install or upgrade, and start the service
-#   sh install.sh --tls          the same; says how to add TLS to settings that have none
-#   sh install.sh --uninstall    remove the service; settings and logs stay
-#   sh install.sh --purge        remove the service, its settings, its key and its logs
-#   sh install.sh --help         print this text, and do nothing
+#   sh install.sh --tls          the same, and show how to enable TLS in an older configuration
+#   sh install.sh --uninstall    remove the service, but keep its configuration and logs
+#   sh install.sh --purge        remove the service, its configuration, API key and logs
+#   sh install.sh --help         print this help
 #
-# New settings get a new key, and this node's certificate. An upgrade keeps the settings. If it is
-# interrupted, or if the new version does not become healthy, the previous version is restored.
+# A new installation gets a random API key and uses this node's TLS certificate. An upgrade keeps
+# the configuration. If it is interrupted, or if the new version does not become healthy, the
+# previous version is restored.
 
-# DESTDIR=/some/folder installs below that folder, without root and without systemd. SYSTEMCTL
+# DESTDIR=/some/path installs below that directory, without root and without systemd. SYSTEMCTL
 # can name a program to call as systemctl there, and PVE_DIR another /etc/pve.
 set -eu
 umask 022
@@ -72,8 +73,8 @@ esac
     refuse "$SETTINGS belongs to the Flask service of lxc_autoscale_ml.
 To replace that service:
   1. mv $SETTINGS $SETTINGS.flask
-  2. sh install.sh, which makes new settings with a new key
-  3. copy host, port, limits and keys of at least 16 characters from the old settings
+  2. sh install.sh, which creates a new configuration with a new API key
+  3. copy host, port, limits and keys of at least 16 characters from the old configuration
   4. systemctl restart $NAME"
 
 ### Remove
@@ -88,23 +89,23 @@ if [ "${1:-}" = --uninstall ] || [ "${1:-}" = --purge ]; then
     rm -f "$MODULE" "$MODULE.old" "$MODULE.tmp" "$UNIT.old" "$UNIT.tmp" "$LOGROTATE"
     remove_leftovers
     ! grep -qs '[1-9]' "$DESTDIR/sys/fs/cgroup/system.slice/$NAME.service/cgroup.procs" ||
-        echo "A change still runs. It goes on to its end, and then leaves a line in the log."
+        echo "A change is still running. It will finish, and its result will be in the log."
     [ "$1" = --purge ] ||
-        { echo "Removed $NAME. $SETTINGS and the logs stay; --purge removes them."; exit; }
+        { echo "Removed $NAME. $SETTINGS and the logs were kept; --purge removes them."; exit; }
     rm -rf "$SETTINGS" "$SETTINGS.new" "$SETTINGS.tmp" "$UNIT.d" "$DESTDIR/etc/cron.d/$NAME"
     rm -f "${SETTINGS%/*}/api_key" # the unit proposes this file for a credential
     rmdir "${SETTINGS%/*}" 2>/dev/null || true
     for log in autoscaleapi autoscaleapi_access autoscaleapi_error; do
         rm -f "$DESTDIR/var/log/$log.log" "$DESTDIR/var/log/$log.log"[.-][0-9]*
     done
-    echo "Removed $NAME, its settings and its logs."
+    echo "Removed $NAME, its configuration and its logs."
     exit
 fi
 
-### Install or upgrade: can the new version run here, with the settings that are there?
+### Install or upgrade: can the new version run here, with the existing configuration?
 
 [ -n "$DESTDIR" ] || (PATH=$PATH:/usr/sbin && command -v pct) >/dev/null ||
-    refuse "this is not a Proxmox VE host: there is no pct."
+    refuse "this is not a Proxmox VE host: pct was not found."
 
 for file in "$NAME.py" "$NAME.service" "$NAME.yaml"; do
     [ -e "$SOURCE/$file" ] || refuse "$SOURCE/$file is missing."
@@ -125,8 +126,9 @@ fi
 
 if exists "$SETTINGS"; then option=--check-config; else option=--version; fi
 said=$(/usr/bin/python3 -I "$SOURCE/$NAME.py" --config "$SETTINGS" $option 2>&1) ||
-    refuse "the new version says:
+    refuse "the new version reports:
 $said"
+echo "$said" | grep '^warning: ' >&2 || true
 
 ### Install the files
 
@@ -161,7 +163,7 @@ node=$({ getent ahostsv4 "$node" || getent ahostsv6 "$node" || true; echo "$node
 if exists "$SETTINGS"; then
     echo "Kept $SETTINGS."
     [ "${1:-}" != --tls ] || grep -q '^ *tls_certificate:.*/' "$SETTINGS" ||
-        echo "For TLS, set there, below server:, and then run: systemctl restart $NAME
+        echo "To enable TLS, add these lines below server:, and then run: systemctl restart $NAME
   tls_certificate: $CERTIFICATE.pem
   tls_key: $CERTIFICATE.key"
 else
@@ -175,7 +177,7 @@ END
             s|tls_key: \"\"|tls_key: \"$CERTIFICATE.key\"|" "$TMP/settings"
     fi
     put 600 "$SETTINGS" <"$TMP/settings"
-    echo "Installed $SETTINGS with a new key."
+    echo "Installed $SETTINGS with a new API key."
 fi
 
 ### Start the service, and wait until it is healthy
@@ -184,7 +186,7 @@ fi
 start || {
     port=$(sed -n 's/^ *port:[^0-9]*\([0-9]*\).*/\1/p' "$SETTINGS")
     ! ss -Hltnp "sport = :${port:-5000}" | grep . >&2 ||
-        fail "port ${port:-5000} is taken by the program above.
+        fail "port ${port:-5000} is in use by the program above.
 Stop it, or set another port in $SETTINGS. Then run: sh install.sh"
     fail "the service does not start; see: journalctl -u $NAME"
 }
@@ -192,7 +194,7 @@ end=$(($(date +%s) + 60))
 until url=$(/usr/bin/python3 -I "$MODULE" --config "$SETTINGS" --health 2>"$TMP/health"); do
     [ "$(date +%s)" -lt "$end" ] ||
         fail "the service does not become healthy; see: journalctl -u $NAME
-/health/check says: $(cat "$TMP/health")"
+/health/check reports: $(cat "$TMP/health")"
     sleep 1
 done
 rm -f "$MODULE.old" "$UNIT.old"
@@ -212,9 +214,9 @@ case "$(sed -n "s/^ *host: *[\"']*//p" "$SETTINGS") $url" in
     pin=$(openssl x509 -in "$pem" -pubkey -noout | openssl pkey -pubin -outform der |
         openssl dgst -sha256 -binary | openssl enc -base64)
     url=$(echo "$url" | sed "s|//127.0.0.1:|//$node:|")
-    echo "On another machine, with the same KEY; this trusts the node's certificate, and no other:
+    echo "On another machine, with the same KEY (the pin trusts only this node's certificate):
   curl -sSk --pinnedpubkey 'sha256//$pin' -H \"X-API-Key: \$KEY\" '$url/routes'"
     ;;
-*) echo "The port is open to the network without TLS: whoever sees the key can destroy containers.
+*) echo "The port is open to the network without TLS: anyone who sees the key can destroy containers.
 Set tls_certificate and tls_key, or host: \"127.0.0.1\", in $SETTINGS." ;;
 esac

@@ -1,26 +1,25 @@
 #!/usr/bin/env -S python3 -I
-"""A REST API to scale, snapshot, clone and watch the LXC containers of a Proxmox VE host.
+"""A REST API to scale, snapshot, clone and monitor the LXC containers of a Proxmox VE host.
 
-It runs as root, and changes containers only by running Proxmox's own commands: `pct`, and for those
-under Proxmox HA `ha-manager`. In a cluster it runs them on the container's node, as root over SSH,
-like Proxmox's own tools.
+It runs as root, and changes containers only by running Proxmox's own commands: `pct`, and
+`ha-manager` for containers under Proxmox HA. In a cluster it runs them on the container's node, as
+root over SSH, like Proxmox's own tools.
 
-Read as far as "From here on, nothing acts", and you know all that it can do to your host: what
-starts a process, changes a container or writes a file other than a log stands above that heading.
-You find there, in this order:
+To know all that it can do to your host, read as far as "From here on, nothing acts". Everything
+that starts a process, changes a container or writes a file other than a log is above that heading:
 
-    endpoints     what is done to a container (a "VM" in answers), a few lines for each
-    Change        the work on a container: its commands, and what was there before
-    Operation     a client's request for a change: when it begins, and who waits for it
-    outcome_of    what became of a change that failed
-    execute       the only place that starts a process
+    endpoints        what is done to a container (called a "VM" in responses)
+    Change           the commands of one request, and what they left behind
+    OperationQueue   when a change begins, and who waits for it
+    outcome_of       what became of a change that failed
+    execute          the only place that starts a process
 
-Below are the other endpoints, HTTP, settings and logs. What leads back up: `answer` checks
-a request's key, and `dispatch` calls its endpoint, or makes an Operation of a POST or DELETE.
-`check_allowed` says which containers the settings protect.
+Below it are the read endpoints, Proxmox's files, metrics, authentication, validation, OpenAPI,
+HTTP, the configuration and the logs. Only `dispatch` leads back up, after a request has passed the
+rate limit, authentication and validation.
 
-Errors are raised as ApiError. Facts about Proxmox VE come from its sources (PVE::API2::LXC and so
-on are modules there), and from runs of the real pct.
+Facts about Proxmox VE come from its sources (PVE::API2::LXC and the like are Perl modules there),
+and from runs of the real pct.
 """
 
 from __future__ import annotations
@@ -82,7 +81,7 @@ from typing import (
 )
 from urllib.parse import parse_qsl, unquote
 
-VERSION = "1.3.0"
+VERSION = "1.4.0"
 CONFIG_PATH = "/etc/lxc_autoscale_ml/lxc_autoscale_api.yaml"
 SAMPLE_KEY = "your-secret-api-key"
 
@@ -92,7 +91,7 @@ MIN_ID, MAX_ID = 100, 999999  # of a container
 MAX_HEAD = 32768  # bytes of a request line and its headers
 MAX_BODY = 65536  # bytes of a body
 MAX_CONFIG = 1 << 20  # bytes of the configuration file
-MAX_DETAILS = 4000  # characters of a command's output in an answer
+MAX_DETAILS = 4000  # characters of a command's output in a response
 MAX_CLIENTS = 5000  # clients that the rate limiter counts one by one
 MAX_OPERATIONS = 1000  # that are remembered, and that may wait without a client
 MAX_QUEUE = 100  # operations that may run or wait for one container
@@ -104,7 +103,7 @@ REPLACE_SECONDS = 0.2  # for a file that Proxmox replaces to be there again
 REPORT_SECONDS = 60  # after which a node's report is too old; one comes every 10 s
 TURN_SECONDS = 60  # for an operation to wait for its turn
 QUEUE_SECONDS = 3600  # the same, if its client does not wait (202)
-SLOW_SECONDS = 30  # after which a command no longer keeps power requests and settings waiting
+SLOW_SECONDS = 30  # after which a command no longer keeps power requests and scaling waiting
 STATE_SECONDS = 3  # for a container to run or have stopped after its command
 HA_SECONDS = 300  # the same, if Proxmox HA has to do it
 CERTIFICATE_SECONDS = 86400  # after which the certificate is read again
@@ -265,7 +264,7 @@ def set_cores(change: Change, vm_id: int, cores: int) -> None:
 
 @endpoint("POST", "/scale/ram", "Memory set to {memory} MB for VM {vm_id}", scales="ram")
 def set_memory(change: Change, vm_id: int, memory: int, swap: int | None = None) -> None:
-    """Set a container's memory, and its swap if given, in MB."""
+    """Set a container's memory limit and optionally its swap, in MB."""
     refuse_to_kill(change.ct, memory * MIB, change.ct.conf.swap if swap is None else swap * MIB)
     node_memory = memory_of(change.node)
     change.pct(SET_LIVE if change.ct.runs else SET, memory=memory, swap=swap)
@@ -275,10 +274,10 @@ def set_memory(change: Change, vm_id: int, memory: int, swap: int | None = None)
 
 
 def warn_of_raw_lines(change: Change, name: str) -> None:
-    """Warn of a line for LXC itself, which wins over Proxmox's setting."""
+    """Warn of a raw LXC line, which overrides Proxmox's setting."""
     for key, value in change.ct.conf.raw_lines:
         if re.fullmatch(rf"lxc\.cgroup2?\.{name}", key):
-            change.warn(f"VM {change.vm_id} has a line that wins over this: {key}: {value}")
+            change.warn(f"VM {change.vm_id} has a raw line that overrides this: {key}: {value}")
 
 
 def refuse_to_kill(ct: Container, memory: int, swap: int) -> None:
@@ -286,19 +285,24 @@ def refuse_to_kill(ct: Container, memory: int, swap: int) -> None:
     if not ct.runs or (memory >= ct.conf.memory and swap >= ct.conf.swap):
         return
     files = [f"{cgroup(ct.vm_id)}/memory.{name}" for name in ("current", "stat", "swap.current")]
-    current, stat, swapped, host = fetch_files(ct.node, [*files, MEMINFO])
+    current, stat, swapped, meminfo = fetch_files(ct.node, [*files, MEMINFO])
     if not current or not stat:
-        raise ApiError(409, f"The memory that VM {ct.vm_id} uses cannot be read")
+        raise ApiError(
+            409, f"The memory usage of VM {ct.vm_id} is unknown; stop it to lower a limit"
+        )
     sizes = parse_counters(stat)
-    # The kernel first gives back its cache of files (which a tmpfs is not) and of their names.
+    # Before it kills, the kernel reclaims the page cache (but not tmpfs) and its own caches.
     used = int(current) - sizes["file"] + sizes["shmem"] - sizes["slab_reclaimable"]
     swapped_out = int(swapped or 0)
-    # Of its new swap, it can use what it has there already, and what is free on the host.
-    usable = min(swap, swapped_out + parse_counters(host)["SwapFree"] * 1024)
-    if used + swapped_out > memory + usable:
-        uses = f"VM {ct.vm_id} uses {used // MIB} MB, and {swapped_out // MIB} MB are swapped out"
-        limits = f"{memory // MIB} MB of memory and {usable // MIB} MB of swap"
-        raise ApiError(409, f"{uses}: with {limits} its processes would be killed")
+    # It can use the swap that it already has, and what is free on the node.
+    on_node = swapped_out + parse_counters(meminfo)["SwapFree"] * 1024
+    if used + swapped_out > memory + min(swap, on_node):
+        usage = f"VM {ct.vm_id} uses {used // MIB} MB of memory and {swapped_out // MIB} MB of swap"
+        limits = f"{memory // MIB} MB of memory and {swap // MIB} MB of swap"
+        if on_node < swap:
+            available = f"only {on_node // MIB} MB of swap" if on_node else "no swap"
+            limits += f" (but its node has {available} available)"
+        raise ApiError(409, f"{usage}; with {limits}, the kernel would kill its processes")
 
 
 @endpoint(
@@ -310,13 +314,14 @@ def refuse_to_kill(ct: Container, memory: int, swap: int) -> None:
 def grow_disk(
     change: Change, vm_id: int, disk_size: int, disk: str = "rootfs", current_size: float = 0
 ) -> None:
-    """Grow a container's disk by so many GB."""
+    """Grow a container's disk by disk_size GB."""
     before = change.ct.conf.size(disk)
     if not before:
-        raise ApiError(409, f"VM {vm_id} has no {disk} with a size of its own")
+        way_out = f"if it is a volume without size=, run: pct rescan --vmid {vm_id}"
+        raise ApiError(409, f"VM {vm_id} has no {disk} with a size of its own; {way_out}")
     now = in_unit(before, GIB)
     if current_size not in (0, now):
-        raise ApiError(409, f"The {disk} of VM {vm_id} has {now} GB now, and not {current_size}")
+        raise ApiError(409, f"The size of {disk} of VM {vm_id} is {now} GB, not {current_size}")
     wanted = before + disk_size * GIB
     new_size = f"+{disk_size}G"
     if current_size:  # an absolute size: a repeated request cannot grow it twice
@@ -341,7 +346,7 @@ def grow_disk(
     is_heavy=True,
 )
 def create_snapshot(change: Change, vm_id: int, snapshot_name: str, description: str = "") -> None:
-    """Take a snapshot of a container."""
+    """Create a snapshot of a container."""
     change.pct(SNAPSHOT, snapshot_name, description=description or None)
 
 
@@ -352,7 +357,7 @@ def create_snapshot(change: Change, vm_id: int, snapshot_name: str, description:
     is_heavy=True,
 )
 def roll_back(change: Change, vm_id: int, snapshot_name: str) -> None:
-    """Roll a container back to a snapshot; if it was running, it is started again."""
+    """Roll back to a snapshot. A running container is stopped and started again."""
     if snapshot_name not in change.ct.snapshots():
         raise ApiError(404, f"VM {vm_id} has no snapshot '{snapshot_name}'")
     with stopped_by_ha(change, snapshot_name):
@@ -405,17 +410,17 @@ def clone(
     storage: str | None = None,
     full: bool | None = None,
 ) -> Cloned:
-    """Clone a container, running or not, and start the clone."""
+    """Clone a running or stopped container, and start the clone."""
     source = change.ct
     if new_vm_id in guests():
         raise ApiError(409, f"The id {new_vm_id} is already in use")
     if ip and "net0" not in source.conf.networks:
-        raise ApiError(409, f"VM {vm_id} has no net0 that could get an address")
+        raise ApiError(409, f"VM {vm_id} has no net0, so ip cannot be set")
     if source.runs and full is False:
-        raise ApiError(409, f"VM {vm_id} runs, so only a full clone is possible")
+        raise ApiError(409, f"VM {vm_id} is running, so only a full clone is possible")
     needs = space_for(source, storage) if full or not source.conf.flag("template") else {}
     if too_small := find_full_pool(change, needs):
-        raise ApiError(409, f"VM {vm_id} does not fit on storage '{too_small}'")
+        raise ApiError(409, f"VM {vm_id} does not fit on storage '{too_small}', which is too full")
     with snapshot_if_running(change) as snapshot:
         step = change.pct(
             CLONE,
@@ -601,19 +606,19 @@ def start_container(change: Change, vm_id: int) -> None:
 
 @endpoint("POST", "/power/stop", "Stopped VM {vm_id}", needs_quorum=False)
 def stop_container(change: Change, vm_id: int) -> None:
-    """Stop a container at once."""
+    """Hard stop: kill all processes of a container."""
     set_power(change, STOP, vm_id)
 
 
 @endpoint("POST", "/power/shutdown", "Shut down VM {vm_id}", needs_quorum=False)
 def shut_down_container(change: Change, vm_id: int, timeout: int = 60) -> None:
-    """Let a container shut itself down."""
+    """Graceful shutdown. It fails if the container is still running after the timeout."""
     set_power(change, SHUTDOWN, vm_id, timeout=timeout, forceStop=False)
 
 
 @endpoint("POST", "/power/reboot", "Rebooted VM {vm_id}")
 def reboot_container(change: Change, vm_id: int, timeout: int = 60) -> None:
-    """Let a container shut down, or kill it after the timeout, and start it."""
+    """Reboot a container, with a hard stop if it is still running after the timeout."""
     change.ct.refuse_if_locked(harmless="mounted")  # pct would stop it, and then fail to start it
     ha = ha_state(vm_id)
     is_stopping = ha and (ha.wanted == "stopped" or ha.state == "request_stop" or ha.has_request)
@@ -1306,6 +1311,8 @@ def explain(step: Step) -> ApiError:
     log.warning("failed: %s: %s", step, step.printed)
     if parameters := step.refused_parameters():
         message = "; ".join(f"{PCT_NAMES.get(name, name)}: {what}" for name, what in parameters)
+        if "snapname" in dict(parameters):  # pct does not say what its rule is
+            message += f" (must be {PARAMETERS['snapshot_name'].description})"
         status = 409 if "hotplug" in message else 400  # the running container did not accept it
         return ApiError(status, message, step.printed)
     message = step.error or str(step)
@@ -1395,7 +1402,7 @@ def execute(argv: list[str], timeout: int | None) -> Output:
             cwd="/",
             env=environment,
             start_new_session=True,  # so signals to the daemon's group do not reach it
-            umask=0o022,  # with 0077, a clone could not open its own root folder
+            umask=0o022,  # with 0077, a clone could not open its own root directory
         )
     except OSError as error:
         raise NotStarted(f"{argv[0]} cannot be started: {error.strerror}") from None
@@ -1505,7 +1512,7 @@ probing = threading.Lock()
 
 @endpoint("GET", "/health/check")
 def check_health() -> Annotated[Response, Health]:
-    """Check whether Proxmox's commands work."""
+    """Check that pct works."""
     global last_health
     with probing:
         started = time.monotonic()
@@ -1516,7 +1523,7 @@ def check_health() -> Annotated[Response, Health]:
             error = explain(step).message if step.exit else None
         except ApiError as raised:
             error = raised.message
-        detail = error or f"pct list answered in {time.monotonic() - started:.2f} s"
+        detail = error or f"pct list took {time.monotonic() - started:.2f} s"
         body = Health(
             status="unhealthy" if error else "healthy",
             timestamp=utc(time.time()),
@@ -1532,14 +1539,14 @@ readers: dict[str, threading.Semaphore] = defaultdict(lambda: threading.Semaphor
 
 @endpoint("GET", "/resource/node/status")
 def show_node(node_name: str) -> Success[NodeStatus]:
-    """Show a node's load, memory and disk."""
+    """Show a node's load, memory and disk usage."""
     nodes = {node.name: node for node in managed_nodes()}
     if node_name not in nodes:
-        raise ApiError(404, f"Node '{node_name}' does not exist; known: {', '.join(nodes)}")
+        raise ApiError(404, f"Node '{node_name}' does not exist; the nodes are: {', '.join(nodes)}")
     node = nodes[node_name]
     files = [MEMINFO, "/proc/loadavg", "/proc/uptime", "/proc/stat"]
     if not readers[node_name].acquire(timeout=config.proxmox.read_timeout_seconds):
-        raise ApiError(503, f"Too many requests wait for node '{node_name}'")
+        raise ApiError(503, f"Too many requests are waiting for node '{node_name}'")
     try:
         texts = fetch_files(node, [*files, "/usr/share/perl5/PVE/pvecfg.pm"])
     finally:
@@ -1720,7 +1727,7 @@ def node_status(node: Node, *texts: str | None) -> NodeStatus:
 
 @endpoint("GET", "/operations")
 def list_operations(id: str = "", vm_id: int = 0) -> Success[list[OperationJSON]]:
-    """List the last changes, newest first."""
+    """List the most recent changes, newest first."""
     with operations.lock:
         rows = [
             describe_operation(operation)
@@ -4258,7 +4265,7 @@ def in_background(task: Callable[..., Any], *arguments: Any) -> None:
     try:
         threading.Thread(target=task, args=arguments, daemon=True).start()
     except RuntimeError:
-        raise ApiError(503, "The host allows no more threads") from None
+        raise ApiError(503, "The host's thread limit is reached; retry later") from None
 
 
 def notify(state: str) -> None:
@@ -4272,7 +4279,7 @@ def notify(state: str) -> None:
 
 
 def reload(path: str) -> None:
-    """Apply the settings again; a bad file changes nothing."""
+    """Read the configuration again. An invalid file changes nothing."""
     notify(f"RELOADING=1\nMONOTONIC_USEC={time.monotonic_ns() // 1000}")
     try:
         apply_config(read_config(path))
@@ -4280,7 +4287,9 @@ def reload(path: str) -> None:
         log_config_warnings()
     except Exception as error:
         log.error(
-            "not reloaded: %s", error, exc_info=not isinstance(error, (ConfigError, ApiError))
+            "not reloaded, the old configuration stays in use: %s",
+            error,
+            exc_info=not isinstance(error, (ConfigError, ApiError)),
         )
     notify("READY=1")
 
@@ -4315,12 +4324,14 @@ def serve(path: str) -> int:
     try:
         server = Server()
     except OSError as error:
-        print("cannot listen on", *address, error.strerror, file=sys.stderr)
+        print(
+            f"cannot listen on {address[0]}, port {address[1]}: {error.strerror}", file=sys.stderr
+        )
         return 1
     logs = main_log, access_log, error_log, journal
     for task in (server.serve_forever, renew_certificate, *(file.write_forever for file in logs)):
         in_background(task)
-    log.info("lxc_autoscale_api %s listens on %s, port %d", VERSION, *address)
+    log.info("lxc_autoscale_api %s is listening on %s, port %d", VERSION, *address)
     log_config_warnings()
     notify("READY=1")
     number: int = signal.SIGHUP
@@ -4348,7 +4359,7 @@ def serve(path: str) -> int:
     os._exit(0)  # a normal exit would wait for threads that hang
 
 
-def ask_health() -> int:
+def query_health() -> int:
     """Print the running daemon's address; return 0 if it is healthy."""
     host = config.server.address
     port = config.server.port
@@ -4358,11 +4369,11 @@ def ask_health() -> int:
     connection = http.client.HTTPConnection(host, port, timeout=20)
     try:
         connection.request("GET", "/health/check")  # this host needs no TLS
-        answer = connection.getresponse()
-        text = answer.read().decode("utf-8", "replace")
-        if "lxc_autoscale_api" not in answer.headers.get("Server", ""):
-            text = "another program has this port"
-        elif answer.status == 200:
+        response = connection.getresponse()
+        text = response.read().decode("utf-8", "replace")
+        if "lxc_autoscale_api" not in response.headers.get("Server", ""):
+            text = "another program is listening on this port"
+        elif response.status == 200:
             return 0
     except (OSError, http.client.HTTPException) as error:
         text = str(error)
@@ -4373,9 +4384,22 @@ def ask_health() -> int:
 def main() -> int:
     parser = argparse.ArgumentParser(description=(__doc__ or "").partition("\n")[0])
     add = parser.add_argument
-    add("--config", metavar="PATH", default=CONFIG_PATH, help="settings file (%(default)s)")
-    add("--check-config", action="store_true", help="check the settings file, and exit")
-    add("--health", action="store_true", help="print the address; exit 0 if it is healthy")
+    add(
+        "--config",
+        metavar="PATH",
+        default=CONFIG_PATH,
+        help="configuration file (default: %(default)s)",
+    )
+    add(
+        "--check-config",
+        action="store_true",
+        help="validate the configuration, list key fingerprints, and exit",
+    )
+    add(
+        "--health",
+        action="store_true",
+        help="print the running daemon's URL; exit 0 if it is healthy",
+    )
     add("--version", action="version", version=f"lxc_autoscale_api {VERSION}")
     arguments = parser.parse_args()
     try:
@@ -4391,9 +4415,9 @@ def main() -> int:
         print(f"{arguments.config}: ok")
         for key in config.authentication.all_keys:
             is_read_only = key in config.authentication.read_only_keys
-            print(f"key {fingerprint(key)}" + (", may only read" if is_read_only else ""))
+            print(f"key {fingerprint(key)}" + (", read-only" if is_read_only else ""))
         return 0
-    return ask_health() if arguments.health else serve(arguments.config)
+    return query_health() if arguments.health else serve(arguments.config)
 
 
 if __name__ == "__main__":

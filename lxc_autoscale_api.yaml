@@ -1,75 +1,75 @@
-# Settings of lxc_autoscale_api, each with its default. Only the key is required.
-# After a change:  lxc_autoscale_api.py --check-config && systemctl reload lxc_autoscale_api
-# Only server.host and server.port need a restart instead.
+# Configuration of lxc_autoscale_api. Each setting shows its default; only api_key is required.
+# To apply a change:  lxc_autoscale_api.py --check-config && systemctl reload lxc_autoscale_api
+# A change of server.host or server.port needs a restart instead.
 
 server:
-  # Address to listen on: "0.0.0.0" for all IPv4, "::" for all, "127.0.0.1" for this host only.
+  # Listen address: "0.0.0.0" for all IPv4, "::" for IPv4 and IPv6, "127.0.0.1" for this host only.
   host: "0.0.0.0"
-  # TCP port to listen on.
+  # TCP port.
   port: 5000
-  # Certificate and key in PEM. With both, the port speaks TLS; without TLS, it then takes keys only
-  # from this host and from trusted_proxies.
+  # Certificate and private key in PEM format. Setting both enables HTTPS. The port then accepts an
+  # API key over plain HTTP only from this host and from trusted_proxies.
   tls_certificate: ""
   tls_key: ""
-  # Reverse proxies. Their X-Forwarded-For or X-Real-IP names the client.
+  # Reverse proxies whose X-Forwarded-For or X-Real-IP header is believed. Networks are allowed.
   trusted_proxies: ["127.0.0.1", "::1"]
-  # Connections open at once; one client may hold half of them.
+  # Maximum number of open connections. One client may hold half of them.
   max_connections: 256
 
 authentication:
-  # Whether clients need a key; without one, anyone who reaches the port controls the host.
+  # Whether clients need an API key. If false, anyone who reaches the port can destroy containers.
   enabled: true
-  # The key that clients send as X-API-Key: at least 16 characters, as from openssl rand -hex 32.
+  # The API key, at least 16 characters. Generate one with: openssl rand -hex 32
   api_key: "your-secret-api-key"
-  # More keys that are valid, for example while you replace one.
+  # Additional API keys, for example during a key rotation.
   api_keys: []
-  # Keys that may only read, for example for dashboards.
+  # API keys that cannot change anything, for example for dashboards.
   read_only_keys: []
-  # Whether /metrics needs a key too: open or key.
+  # Whether /metrics needs an API key: open or key.
   metrics: open
 
 rate_limiting:
-  # Whether requests are limited; those to 127.0.0.1 and ::1 never are.
+  # Whether requests are rate limited. Requests over 127.0.0.1 and ::1 never are.
   enabled: true
-  # Requests that one client may send within time_window_seconds.
+  # Number of requests that one client may send within time_window_seconds.
   max_requests_per_minute: 120
-  # Length of the time window in seconds.
+  # Length of the sliding window in seconds.
   time_window_seconds: 60
 
 logging:
-  # How much the main log has: DEBUG, INFO, WARNING, ERROR or CRITICAL.
+  # Level of the main log: DEBUG, INFO, WARNING, ERROR or CRITICAL.
   log_level: "INFO"
   # Main log: starts, stops, commands and changes.
   log_file: "/var/log/autoscaleapi.log"
-  # A line for each request.
+  # Access log: one line per request.
   access_log: "/var/log/autoscaleapi_access.log"
-  # Warnings and errors.
+  # Error log: warnings and errors.
   error_log: "/var/log/autoscaleapi_error.log"
 
 containers:
-  # Containers that nobody can change or clone through this API, such as [100, 101].
+  # Containers that cannot be changed or cloned through this API, such as [100, 101].
   protected: []
-  # If there are any here, only these can be changed; a clone's new id must be here too.
+  # If this list is not empty, only these containers can be changed, and clones get ids from it.
   allowed: []
-  # Containers that can be cloned, even if they are not in allowed, but not changed in any other way.
+  # Containers that can be cloned, even if allowed omits them, but not changed in any other way.
   clone_only: []
-  # The most cores that a container can be given.
+  # Maximum number of cores that a request may set.
   max_cores: 128
-  # The most memory that a container can be given, in MB, and the most swap.
+  # Maximum memory, and maximum swap, that a request may set, in MB.
   max_memory_mb: 1048576
 
 proxmox:
-  # Proxmox's cluster file system.
+  # Mount point of Proxmox's cluster file system.
   pve_dir: "/etc/pve"
-  # The kernel's control groups.
+  # Mount point of the kernel's cgroups.
   cgroup_dir: "/sys/fs/cgroup"
-  # Whether containers on other nodes of the cluster can be read and changed: auto or off.
+  # Whether containers on other cluster nodes can be read and changed: auto or off.
   cluster: auto
-  # Changes that run at once; 0 means two for each processor, and at least 4.
+  # Maximum number of concurrent commands. 0 means two per CPU, and at least 4.
   max_commands: 0
-  # Seconds after which a command that only reads is killed.
+  # Timeout for commands that only read, such as pct list.
   read_timeout_seconds: 15
-  # Seconds after which a client gets 504 while its change goes on.
+  # Timeout after which a scaling request gets a 504 response. The change itself goes on.
   change_timeout_seconds: 60
   # The same for clones, snapshots, rollbacks, deletions and power requests.
   long_change_timeout_seconds: 3600

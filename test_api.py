@@ -2219,7 +2219,7 @@ USAGE = "pct snapshot <vmid> <snapname> [OPTIONS]\n"
         "parameter": ("set", "", f"{BAD_PARAMETER}cores: too many\n{USAGE}", "cores: too many"),
         "snapname": (
             "snapshot", "", f"{BAD_PARAMETER}snapname: too long\n\n{USAGE}",
-            "snapshot_name: too long",
+            Mentions("snapshot_name: too long", "2 to 40", "starting with a letter"),
         ),
         "hostname": (
             "clone", "", f"{BAD_PARAMETER}hostname: invalid\n{USAGE}", "new_vm_name: invalid"
