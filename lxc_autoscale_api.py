@@ -1786,29 +1786,65 @@ def list_routes() -> Annotated[Response, Routes]:
     return json_response(200, Routes(status="success", routes=routes))
 
 
-PAGE = """<!doctype html><html lang="en"><meta charset="utf-8"><title>lxc_autoscale_api</title>
-<meta name="viewport" content="width=device-width, initial-scale=1"><link rel="icon" href="data:,">
-<style>body {{ font: 1em/1.5 sans-serif; max-width: 50em; margin: auto; padding: 0 1em }}
-dt {{ font-family: monospace; overflow-wrap: anywhere }}</style>
-<h1>lxc_autoscale_api {version}</h1>
-<p>A REST API to scale, snapshot, clone and watch the LXC containers of this Proxmox VE host.
-<p>Send the key as <code>X-API-Key: KEY</code>. GET and DELETE take parameters from the query, POST
-from a JSON object. Those in brackets are optional. Links need no key.<dl>{rows}</dl>
+PAGE = """<!doctype html>
+<html lang="en">
+<meta charset="utf-8">
+<meta name="viewport" content="width=device-width, initial-scale=1">
+<title>lxc_autoscale_api</title>
+<link rel="icon" href="data:,">
+<style>
+  :root {{ color-scheme: light dark }}
+  body {{ font: 1em/1.45 system-ui, sans-serif; max-width: 62em; margin: auto; padding: 0 1em 2em }}
+  pre {{ background: #8882; padding: .7em; white-space: pre-wrap; overflow-wrap: anywhere }}
+  table {{ border-collapse: collapse; width: 100% }}
+  th, td {{ text-align: left; vertical-align: top; padding: .35em 1em .35em 0 }}
+  tbody th {{ font-size: 1.2em; padding-top: 1em }}
+  tbody tr {{ border-bottom: 1px solid #8885 }}
+  td:first-child {{ white-space: nowrap; font-weight: bold }}
+  @media (max-width: 44em) {{
+    thead, td:empty {{ display: none }}
+    tr {{ display: block; padding: .4em 0 }}
+    td {{ display: block; padding: 0 }}
+  }}
+</style>
+<h1>lxc_autoscale_api <small>{version}</small></h1>
+<p>A REST API to scale, snapshot, clone and monitor the LXC containers of this Proxmox VE host.
+To list them, set <code>KEY</code> to your API key and <code>URL</code> to this page's address:</p>
+<pre>curl -H "X-API-Key: $KEY" "$URL/resource/vm/list"</pre>
+<p>GET and DELETE take their parameters in the query, POST as a JSON object in the body. Parameters
+in brackets are optional. Linked paths need no API key. Give tools that load
+<code>/openapi.json</code> by URL a read-only key: <code>/openapi.json?api_key=KEY</code>.</p>
+<table>
+<thead><tr><th>Endpoint<th>Parameters<th>Description</thead>
+{topics}</table>
+</html>
 """
+# The page's headings, by the first part of a path. All other paths are under "Service".
+TOPICS = {
+    "scale": "Scaling",
+    "snapshot": "Snapshots",
+    "clone": "Clones",
+    "power": "Power",
+    "resource": "Status",
+}
 
 
 @endpoint("GET", "/")
 def show_page() -> Annotated[Response, "text/html"]:
-    """Show what this is, to people who open the address in a browser."""
-    rows = ""
+    """Show an overview of this API in a browser."""
+    rows = dict.fromkeys([*TOPICS.values(), "Service"], "")
     for path, route in ENDPOINTS.items():
-        if path.startswith("/resource/lxc/"):
-            continue  # the same as /resource/vm/
-        name = f'<a href=".{path}">{path}</a>' if not needs_key(path) else path
-        names = (name if needed else f"[{name}]" for name, needed in route.parameters.items())
-        rows += f"<dt>{route.method} {' '.join([name, *names])}<dd>{route.summary}\n"
-    text = PAGE.format(version=VERSION, rows=rows)
-    return Response(200, text.encode(), {}, "text/html; charset=utf-8")
+        if path != route.path:
+            continue  # an alias
+        shown = path if needs_key(path) else f'<a href=".{path}">{path}</a>'
+        names = [name if needed else f"[{name}]" for name, needed in route.parameters.items()]
+        parameters = f"<code>{', '.join(names)}</code>" if names else ""
+        rows[TOPICS.get(path.split("/")[1], "Service")] += (
+            f"<tr><td><code>{route.method} {shown}</code><td>{parameters}<td>{route.summary}\n"
+        )
+    topics = "".join(f"<tbody><tr><th colspan=3>{topic}\n{text}" for topic, text in rows.items())
+    page = PAGE.format(version=VERSION, topics=topics)
+    return Response(200, page.encode(), {}, "text/html; charset=utf-8")
 
 
 # Proxmox's file formats
