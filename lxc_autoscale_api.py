@@ -59,7 +59,7 @@ from functools import cached_property, lru_cache, partial, wraps
 from glob import glob
 from http.server import ThreadingHTTPServer
 from itertools import accumulate
-from queue import Empty, Full, Queue, SimpleQueue
+from queue import Empty, SimpleQueue
 from socketserver import BaseRequestHandler, TCPServer
 from types import SimpleNamespace
 from typing import (
@@ -1567,7 +1567,26 @@ def list_containers() -> Success[list[ContainerJSON]]:
     return Success(f"Found {len(rows)} containers", rows)
 
 
+poll_lock = threading.Lock()
+
+
+@contextmanager
+def taking_turns() -> Iterator[None]:
+    """Let one poll run at a time, unless the current one is slow. This is only for speed.
+
+    A thread releases the GIL at each system call. Threads that read many small files side by side
+    spend more time handing it over than reading.
+    """
+    has_turn = poll_lock.acquire(timeout=0.02)
+    try:
+        yield
+    finally:
+        if has_turn:
+            poll_lock.release()
+
+
 @endpoint("GET", "/resource/vm/status")
+@taking_turns()
 def show_status(vm_id: int) -> Success[ContainerStatus]:
     """Show a container's state, usage and IP addresses."""
     (observation,) = observe([find(vm_id)])
@@ -1632,6 +1651,7 @@ def in_unit(value: float | None, unit: float) -> float | None:
 
 
 @endpoint("GET", "/resource/vm/config")
+@taking_turns()
 def show_config(vm_id: int) -> Success[ContainerConfig]:
     """Show a container's allocated resources, and the limits for scaling it."""
     ct = find(vm_id)
@@ -2207,6 +2227,8 @@ def read_text(path: str) -> str | None:
             data = b""
             while chunk := os.read(fd, 65536):
                 data += chunk
+                if len(chunk) < 2048:  # /proc returns about a page at a time, so this is the end
+                    break
         finally:
             os.close(fd)
     except OSError as error:
@@ -2334,7 +2356,7 @@ def cpus_of(node: Node) -> int | None:
 def memory_of(node: Node) -> int | None:
     if not node.local:
         return report_of(node).memory
-    return parse_counters(read_text(MEMINFO))["MemTotal"] * 1024
+    return (counter(read_text(MEMINFO), "MemTotal:") or 0) * 1024
 
 
 @in_time
@@ -3565,10 +3587,13 @@ METHODS = ("GET", "HEAD", "POST", "DELETE", "OPTIONS")
 
 
 class RequestLine(NamedTuple):
-    method: str = "-"
-    path: str = "-"
-    query: str = ""
-    is_http_1_0: bool = False
+    method: str
+    path: str
+    query: str
+    is_http_1_0: bool
+
+
+NO_REQUEST_LINE = RequestLine("-", "-", "", False)  # for the log, if none can be parsed
 
 
 def parse_request_line(line: bytes) -> RequestLine:
@@ -3584,18 +3609,20 @@ def parse_request_line(line: bytes) -> RequestLine:
 
 def read_lines(file: BinaryIO) -> list[bytes]:
     """Read up to an empty line, and return the lines before it."""
-    lines = [b""]
+    lines: list[bytes] = []
     left = MAX_HEAD
-    while lines[-1] != b"\r\n":
-        lines.append(file.readline(left))
-        left -= len(lines[-1])
+    while True:
+        line = file.readline(left)
+        left -= len(line)
         if left <= 0:
             raise ApiError(431, f"The request line and headers are longer than {MAX_HEAD} bytes")
-        if not lines[-1].endswith(b"\n"):
+        if line == b"\r\n":
+            return lines
+        if not line.endswith(b"\r\n"):
+            if line.endswith(b"\n"):
+                raise ApiError(400, "Invalid line ending: HTTP requires CRLF, not a bare LF")
             raise ApiError(408, f"The request did not arrive within {REQUEST_SECONDS} s")
-        if not lines[-1].endswith(b"\r\n"):
-            raise ApiError(400, "Invalid line ending: HTTP requires CRLF, not a bare LF")
-    return lines[1:-1]
+        lines.append(line)
 
 
 def parse_headers(lines: list[bytes]) -> Headers:
@@ -3799,7 +3826,7 @@ class Connection(BaseRequestHandler):
     def serve_request(self, file: BinaryIO) -> bool:
         """Read one request and respond to it; return whether the connection stays open."""
         self.enter(Phase.READING, REQUEST_SECONDS)
-        line = RequestLine()
+        line = NO_REQUEST_LINE
         try:
             lines = read_lines(file) or read_lines(file)  # an empty line may come first
             line = parse_request_line(lines[0] if lines else b"")
@@ -4253,15 +4280,18 @@ class LogFile(logging.Handler):
         super().__init__(level)
         self.path = path  # a function, because a reload may change it
         self.works = True
-        self.lines: Queue[str] = Queue(MAX_LOG_LINES)
+        self.lines: deque[str] = deque()  # until they are written
+        self.has_lines = threading.Event()
         self.setFormatter(logging.Formatter("%(levelname)s %(message)s"))
 
     def emit(self, record: logging.LogRecord) -> None:
         self.add(self.format(record))
 
     def add(self, line: str) -> None:
-        with suppress(Full):
-            self.lines.put_nowait(f"{utc(int(time.time()))} {line}")
+        if len(self.lines) < MAX_LOG_LINES:
+            self.lines.append(f"{utc(int(time.time()))} {line}")
+        if not self.has_lines.is_set():  # setting it takes a lock
+            self.has_lines.set()
 
     def write_forever(self) -> None:
         batch: list[str] = []
@@ -4280,10 +4310,11 @@ class LogFile(logging.Handler):
                     log.error("%s cannot be written: %s", path, error.strerror)
                 self.works = False
             for _ in batch:
-                self.lines.task_done()
-            batch = [self.lines.get()]
+                self.lines.popleft()
+            self.has_lines.wait()
             time.sleep(0.05)  # to write several lines at once
-            batch += [self.lines.get() for _ in range(self.lines.qsize())]
+            self.has_lines.clear()
+            batch = list(self.lines)
 
 
 main_log = LogFile(lambda: config.logging.log_file)
@@ -4388,8 +4419,7 @@ def serve(path: str) -> int:
     log.info("stopped")
     latest = time.monotonic() + 5
     while time.monotonic() < latest and (
-        any(file.lines.unfinished_tasks for file in logs)
-        or connections_in(Phase.HANDLING, Phase.WRITING)
+        any(file.lines for file in logs) or connections_in(Phase.HANDLING, Phase.WRITING)
     ):
         time.sleep(0.02)
     os._exit(0)  # a normal exit would wait for threads that hang
