@@ -112,6 +112,8 @@ ID_REUSE_SECONDS = 60  # before the id of a deleted container is given to a clon
 REQUEST_SECONDS = 10  # for a request to arrive, and for the TLS handshake
 KEEP_ALIVE_SECONDS = 130  # between two requests; common proxies keep a connection for 120 s
 RESPONSE_SECONDS = 30  # for the client to receive a response
+POLL_SECONDS = 1  # between two checks of a container, of HA, or of a waiting client
+EXIT_SECONDS = 5  # for the last responses and log lines to be written when the daemon stops
 
 MIB = 1 << 20
 GIB = 1 << 30
@@ -672,7 +674,7 @@ def wait_until(change: Change, vm_id: int, runs: bool, step: Step) -> None:
             state = "not running" if runs else "still running"
             message = f"pct exited 0, but VM {vm_id} is {state} after {seconds} s"
             raise ApiError(500, message, step.printed)
-        time.sleep(1)
+        time.sleep(POLL_SECONDS)
 
 
 # States of a service from which HA may not settle soon.
@@ -714,7 +716,7 @@ def set_power_through_ha(
                 change.run(HA_MANAGER, ["crm-command", "stop", f"ct:{vm_id}", str(timeout)])
             is_requested = True
         change.set_busy(False)
-        time.sleep(1)
+        time.sleep(POLL_SECONDS)
 
 
 @contextmanager
@@ -831,7 +833,7 @@ class Change:
             except ApiError:
                 if not self.has_begun or time.monotonic() > deadline:
                     raise
-            time.sleep(1)  # one failed read must not end a change that has begun
+            time.sleep(POLL_SECONDS)  # one failed read must not end a change that has begun
 
     def apply(self, endpoint: Callable[..., Cloned | None], parameters: JSON) -> Result:
         try:
@@ -1022,7 +1024,8 @@ class OperationQueue:
                 patience = QUEUE_SECONDS if operation.is_async else TURN_SECONDS
                 if time.monotonic() > operation.requested + patience:
                     raise obstacle
-                self.lock.wait(2)  # nobody notifies when a command gets slow or a client leaves
+                # Nobody notifies when a command becomes slow or a client disconnects.
+                self.lock.wait(2 * POLL_SECONDS)
             operation.began = time.monotonic()
             self.set_busy(operation, True)
         log.info("change %s by %s: started", operation, operation.client)
@@ -1095,7 +1098,7 @@ class OperationQueue:
         if operation.route.scales:
             seconds = config.proxmox.change_timeout_seconds
         while not operation.result:
-            if operation.done.wait(1):
+            if operation.done.wait(POLL_SECONDS):
                 continue
             with self.lock:
                 # If the last client of a queued operation leaves, `wait_for_turn` cancels it.
@@ -1118,7 +1121,7 @@ class OperationQueue:
             self.is_stopping = True
             self.lock.notify_all()
             while self.unfinished():
-                self.lock.wait(1)
+                self.lock.wait()
 
 
 operations = OperationQueue()
@@ -4417,8 +4420,8 @@ def serve(path: str) -> int:
         connection.interrupt()
     operations.stop()
     log.info("stopped")
-    latest = time.monotonic() + 5
-    while time.monotonic() < latest and (
+    deadline = time.monotonic() + EXIT_SECONDS
+    while time.monotonic() < deadline and (
         any(file.lines for file in logs) or connections_in(Phase.HANDLING, Phase.WRITING)
     ):
         time.sleep(0.02)

@@ -85,6 +85,7 @@ def launch(bytecode, tmp_path_factory):
         constants = {
             "MEMINFO": str(host.directory / "meminfo"),
             "BACKUP_LOGS": str(host.directory / "vzdump"),
+            "POLL_SECONDS": 0.05,
             **(constants or {}),
         }
         return Daemon(host, command or daemon_command(bytecode, constants, broken), **options)
