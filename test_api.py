@@ -13,6 +13,7 @@ that they must contain, because their wording is not part of the API.
 import ast
 import contextlib
 import ctypes
+import dataclasses
 import hashlib
 import json
 import os
@@ -39,6 +40,7 @@ if __name__ == "__main__":
 
 import pytest
 
+import lxc_autoscale_api as module
 import network_namespace
 from daemon_client import KEY, Daemon, daemon_command, free_port, read_response
 from simulated_commands import CGROUP_FILES, write_file
@@ -241,6 +243,11 @@ def assert_error(response, status, outcome=None, *, error=TEXT, **fields):
     assert response.headers["Retry-After"] == (Matches(r"[1-9]\d*") if status == 503 else None)
 
 
+def warned(warnings, data=None):
+    """Return the `data` of a successful change with these warnings, of which there may be none."""
+    return {**(data or {}), "warnings": warnings} if warnings else data
+
+
 # A valid request for each kind of change, named after the pct command that it runs.
 CHANGES = {
     "set": ("POST", "/scale/cores", {"cores": 1}),
@@ -377,6 +384,11 @@ CASES = {
     "mount point": Case(
         "resize", {"disk": "mp0"}, {"mp0": "tank:data,mp=/srv,size=4G"},
         ["pct resize 104 mp0 +5G"],
+        GROWN, False,
+    ),
+    "disk options in another order": Case(
+        "resize", {"current_size": 8}, {"rootfs": "size=8G,acl=1,volume=tank:root"},
+        ["pct resize 104 rootfs 13G"],
         GROWN, False,
     ),
     "current size": Case(
@@ -579,10 +591,30 @@ def test_a_command_inherits_only_the_path(start):
     }
 
 
-def test_stopping_a_container_that_a_backup_has_stopped_names_the_backup(api):
-    api.host.add(104, lock="backup")
-    assert json.dumps(change(api, "stop").body) == Mentions("backup")
+@pytest.mark.parametrize("kind", ["stop", "shutdown"])
+@pytest.mark.parametrize("lock", ["backup", "migrate", "rollback"])
+def test_a_stop_is_refused_while_a_task_has_the_container_down(api, lock, kind):
+    api.host.add(104, lock=lock)
+    assert_error(change(api, kind), 409, "nothing_done", error=Mentions(104, lock))
     assert api.host.changes() == []
+
+
+def test_a_stopped_container_whose_task_will_not_start_it_is_already_stopped(api):
+    api.host.add(104, lock="snapshot")
+    assert_success(change(api, "stop"), "Stopped VM 104", {"warnings": [Mentions("already")]})
+    assert api.host.changes() == []
+
+
+@table("placeholder", {"misspelt": "core", "not a parameter of the request": "change"})
+def test_a_wrong_name_in_a_success_message_fails_at_registration(monkeypatch, placeholder):
+    def set_cores(change, vm_id, cores):
+        """Set the cores."""
+
+    monkeypatch.setattr(module, "ENDPOINTS", {})
+    module.endpoint("POST", "/right", "Set {cores} for {vm_id}")(set_cores)
+    with pytest.raises(KeyError, match=placeholder):
+        module.endpoint("POST", "/wrong", f"Set {{{placeholder}}}")(set_cores)
+    assert list(module.ENDPOINTS) == ["/right"]
 
 
 # Scaling
@@ -618,10 +650,36 @@ def test_setting_more_cores_than_this_machine_has_warns(api):
     assert_success(change(api, "set", cores=128), "CPU cores set to 128 for VM 104", data)
 
 
-def test_setting_memory_warns_of_a_raw_line_that_overrides_it(api):
-    api.host.add(104, lines=["lxc.cgroup2.memory.max: 4G"])
-    data = {"warnings": [Mentions("lxc.cgroup2.memory.max", "4G")]}
-    assert_success(change(api, "memory"), "Memory set to 1024 MB for VM 104", data)
+@table(
+    "lines, values",
+    {
+        "colon": (["lxc.cgroup2.memory.max: 4G"], ["4G"]),
+        "equals sign": (["lxc.cgroup2.memory.max = 700M"], ["700M"]),
+        "repeated": (["lxc.cgroup2.memory.max=1G", "lxc.cgroup2.memory.max: 3G"], ["1G", "3G"]),
+        "another limit": (["lxc.cgroup2.memory.swap.max = 1G"], []),
+        "commented out": (["#lxc.cgroup2.memory.max = 1G"], []),
+    },
+)
+def test_setting_memory_warns_of_a_raw_line_that_overrides_it(api, lines, values):
+    api.host.add(104, lines=lines)
+    warnings = [Mentions("lxc.cgroup2.memory.max", value) for value in values]
+    assert_success(change(api, "memory"), "Memory set to 1024 MB for VM 104", warned(warnings))
+
+
+@table(
+    "node, memory, warnings",
+    {
+        "all of this node": ("pve1", 16000, []),
+        "more than this node": ("pve1", 16001, [Mentions("node", "16000 MB")]),
+        "all of another node": ("pve2", 4000, []),
+        "more than another node": ("pve2", 4001, [Mentions("node", "4000 MB")]),
+    },
+)
+def test_setting_more_memory_than_the_node_has_warns(cluster, node, memory, warnings):
+    cluster.host.report_node("pve2", memtotal=4000 * MIB)
+    cluster.host.add(104, node=node)
+    response = change(cluster, "memory", memory=memory)
+    assert_success(response, f"Memory set to {memory} MB for VM 104", warned(warnings))
 
 
 # The container uses 550 MB, including a tmpfs of 50 MB and `slab` MB that the kernel can reclaim.
@@ -652,6 +710,22 @@ def test_memory_is_not_set_below_what_is_in_use(
     assert api.host.changes() == []
     assert change(api, "memory", **{**parameters, parameter: allowed}).status == 200
     assert api.host.config(104)[parameter] == str(allowed)
+
+
+@table(
+    "free_mb, remark",
+    {
+        "no swap": (0, " (but its node has no swap available)"),
+        "less than the limit": (99, " (but its node has only 99 MB of swap available)"),
+        "as much as the limit": (100, ""),
+    },
+)
+def test_the_memory_refusal_says_if_it_is_the_node_that_lacks_swap(api, free_mb, remark):
+    api.host.add(104, running=True, swap=100)
+    api.host.set_meminfo(SwapFree=free_mb)
+    write_file(api.host.cgroup(104) / "memory.swap.current", "0\n")
+    error = Mentions(f"64 MB of memory and 100 MB of swap{remark}, ")
+    assert_error(change(api, "memory", memory=64), 409, "nothing_done", error=error)
 
 
 def test_more_memory_is_allowed_even_if_it_is_less_than_is_in_use(api):
@@ -701,8 +775,7 @@ def test_a_resize_that_exits_0_without_growing_the_volume_is_an_error(api):
     stderr = "error resizing volume 'x':   Error during parsing of command line."
     api.host.add(104)
     api.host.inject("resize", 104, exit_status=0, stderr=stderr + "\n")
-    outcome = Matches("nothing_done|incomplete")
-    assert_error(change(api, "resize"), 500, outcome, error=stderr, details=Mentions(stderr))
+    assert_error(change(api, "resize"), 500, "incomplete", error=stderr, details=Mentions(stderr))
 
 
 # Snapshots
@@ -799,6 +872,22 @@ STATIC_NET = {"ip": "192.0.2.21/24", "gw": "192.0.2.1"}
         "IPv6 address in use": (
             STATIC_IPV6, {}, False, {"ip": "dhcp", "ip6": "fd00::21/64"}, Mentions("fd00::21", 104)
         ),
+        "IPv6 address in use, in another spelling": (
+            STATIC_IPV6, {"ip": "FD00:0::0021/64", "gateway": "fd00::1"}, False,
+            {"ip": "dhcp", "ip6": "FD00:0::0021/64", "gw6": "fd00::1"}, Mentions("fd00::21", 104),
+        ),
+        "IPv6 address of a source that spells it out": (
+            {**RUNNING, "net0": "name=eth0,bridge=vmbr0,ip6=2001:DB8:0:0:0:0:0:A/64,type=veth"},
+            {"ip": "2001:db8::a/64", "gateway": "fe80::1"}, False,
+            {"ip6": "2001:db8::a/64", "gw6": "fe80::1"}, Mentions("2001:db8::a", 104),
+        ),
+        "address in use, with the options in another order": (
+            {**RUNNING, "net0": "ip=192.0.2.21/24,type=veth,gw=192.0.2.1,bridge=vmbr0,name=eth0"},
+            {}, False, STATIC_NET, Mentions("192.0.2.21", 104),
+        ),
+        "the beginning of an address in use": (
+            STATIC, {"ip": "192.0.2.2/24"}, True, {**STATIC_NET, "ip": "192.0.2.2/24"}, None
+        ),
         "no gateway": (
             {}, {"ip": "192.0.2.32/24"}, True, {"ip": "192.0.2.32/24"}, Mentions("gateway")
         ),
@@ -823,6 +912,71 @@ def test_a_clone_is_started_unless_its_address_is_in_use(
     net0 = dict(option.split("=") for option in config["net0"].split(","))
     assert net0.pop("hwaddr") != api.host.mac(104)
     assert net0 == {"name": "eth0", "bridge": "vmbr0", "type": "veth", **addresses}
+
+
+@table(
+    "address, data",
+    {
+        "the same address": (
+            "192.0.2.20/24",
+            {"started": False, "warnings": [Mentions(107, 105, "192.0.2.20")]},
+        ),
+        "another address": ("192.0.2.21/24", {"started": True}),
+    },
+)
+def test_the_address_of_a_clone_that_is_still_starting_is_in_use(api, address, data):
+    api.host.add_many([104, 106])
+    with api.host.hold("start", 105):
+        first = api.background(change, api, "clone", ip="192.0.2.20/24", gateway="192.0.2.1")
+        api.host.wait_until_held("start", 105)
+        second = change(api, "clone", 106, new_vm_id=107, ip=address, gateway="192.0.2.1")
+    assert_success(first.result(), CLONED, STARTED_CLONE)
+    assert_success(second, "Cloned VM 106 to new VM 107 (web)", {"vm_id": 107, **data})
+    assert (api.host.is_running(105), api.host.is_running(107)) == (True, data["started"])
+
+
+@table(
+    "inherited, parameters, warnings",
+    {
+        "inside": ("gw=192.0.2.1", {"ip": "192.0.2.127/25"}, []),
+        "outside": (
+            "gw=192.0.2.1", {"ip": "192.0.2.129/25"}, [Mentions("192.0.2.1,", "192.0.2.129/25")]
+        ),
+        "link-local": ("gw=169.254.0.1", {"ip": "192.0.2.5/32"}, []),
+        "IPv6 inside": ("gw6=fd00::1", {"ip": "fd00::5/64"}, []),
+        "IPv6 outside": ("gw6=fd00::1", {"ip": "fd01::5/64"}, [Mentions("fd00::1", "fd01::5/64")]),
+        "IPv6 link-local": ("gw6=fe80::1", {"ip": "fd00::5/64"}, []),
+        "given by the client": (
+            "gw=192.0.2.1", {"ip": "198.51.100.20/32", "gateway": "192.0.2.1"}, []
+        ),
+    },
+)  # fmt: skip
+def test_an_inherited_gateway_outside_the_clones_subnet_is_a_warning(
+    api, inherited, parameters, warnings
+):
+    api.host.add(104, net0=f"name=eth0,{inherited}")
+    response = change(api, "clone", start=False, **parameters)
+    assert_success(response, CLONED, warned(warnings, STOPPED_CLONE))
+    assert inherited in api.host.config(105)["net0"].split(",")
+
+
+@table(
+    "entries, shared",
+    {
+        "a directory, then a device": ([": /srv/db var/db", ": /dev/fuse dev/fuse"], ["/srv/db"]),
+        "two directories": ([" = /srv/a a", "=/srv/b b"], ["/srv/a", "/srv/b"]),
+        "names that begin like the kernel's": (
+            [": /development a", ": /system b"], ["/development", "/system"]
+        ),
+        "the kernel's file systems": (
+            [": /dev/dri dev/dri", ": /proc/sys a", ": /sys b", ": tmpfs tmp"], []
+        ),
+    },
+)  # fmt: skip
+def test_a_host_directory_that_a_clone_shares_is_a_warning(api, entries, shared):
+    api.host.add(104, lines=[f"lxc.mount.entry{entry} none bind 0 0" for entry in entries])
+    warnings = [Mentions(105, f" {path} ", "lxc.mount.entry") for path in shared]
+    assert_success(change(api, "clone", start=False), CLONED, warned(warnings, STOPPED_CLONE))
 
 
 @table(
@@ -856,7 +1010,11 @@ def clone_with_any_id(api, vm_id=100):
     "containers, datacenter, free",
     {
         "next-id": ({}, "next-id: lower=121,upper=125\n", [121, 122, 124]),
-        "allowed": ({"allowed": [100, 140, 141, 139], "protected": [139]}, "", [140, 141]),
+        "allowed": (
+            {"allowed": [100, 140, 141, 139, 138], "protected": [139], "clone_only": [138]},
+            "",
+            [140, 141],
+        ),
     },
 )
 def test_simultaneous_clones_get_different_free_ids(start, containers, datacenter, free):
@@ -869,6 +1027,21 @@ def test_simultaneous_clones_get_different_free_ids(start, containers, datacente
 
     assert change(api, "destroy", free[0]).status == 200
     assert clone_with_any_id(api) is None, "a client may still repeat that deletion"
+
+
+def test_a_clone_gets_no_id_that_the_api_cannot_address(api):
+    api.host.add(100)
+    write_file(api.host.pve / "datacenter.cfg", "next-id: upper=1999999,lower=999999\n")
+    assert [clone_with_any_id(api), clone_with_any_id(api)] == [999999, None]
+
+
+def test_a_next_id_above_the_apis_range_requires_an_explicit_id(api):
+    api.host.add(104)
+    write_file(api.host.pve / "datacenter.cfg", "next-id: lower=1000000,upper=1999999\n")
+    error = Mentions("next-id", 1000000, 999999, "new_vm_id")
+    assert_error(change(api, "clone", new_vm_id=None), 409, "nothing_done", error=error)
+    assert api.host.changes() == []
+    assert_success(change(api, "clone"), CLONED, STARTED_CLONE)
 
 
 @table("seconds, new_id", {"within the delay": (600, 102), "after the delay": (0, 100)})
@@ -946,6 +1119,15 @@ def test_a_failure_after_the_copy_is_incomplete_and_names_the_clone(
     assert not api.host.is_running(105)
 
 
+def clone_and_meanwhile(api, action, **parameters):
+    """Clone container 104, call a function while pct copies it, and return the response."""
+    with api.host.hold("clone", 104):
+        request = api.background(change, api, "clone", **parameters)
+        api.host.wait_until_held("clone", 104)
+        action()
+    return request.result()
+
+
 def add_clone_source(host, node, **settings):
     """Add container 104, which uses 5 GB of its root disk in the pool pve/data."""
     host.add(104, node=node, running=True, **settings)
@@ -983,11 +1165,8 @@ def test_a_clone_that_does_not_fit_its_thin_pool_is_refused(
 def test_a_clone_succeeds_if_its_own_thin_pool_has_room(api, parameters, before, after):
     add_clone_source(api.host, "proxmox")
     api.host.fill_pool("pve/data", before)
-    with api.host.hold("clone", 104):
-        request = api.background(change, api, "clone", **parameters)
-        api.host.wait_until_held("clone", 104)
-        api.host.fill_pool("pve/data", after)
-    assert_success(request.result(), CLONED, STARTED_CLONE)
+    response = clone_and_meanwhile(api, lambda: api.host.fill_pool("pve/data", after), **parameters)
+    assert_success(response, CLONED, STARTED_CLONE)
 
 
 @table(
@@ -1001,11 +1180,89 @@ def test_a_clone_succeeds_if_its_own_thin_pool_has_room(api, parameters, before,
 def test_a_clone_that_fills_its_thin_pool_is_incomplete(cluster, node, disks, pool):
     add_clone_source(cluster.host, node, **disks)
     cluster.host.fill_pool(pool, 94, node=node)
-    with cluster.host.hold("clone", 104):
-        request = cluster.background(change, cluster, "clone")
-        cluster.host.wait_until_held("clone", 104)
-        cluster.host.fill_pool(pool, 100, node=node)
-    assert_error(request.result(), 500, "incomplete", details=TEXT, data=STOPPED_CLONE)
+    response = clone_and_meanwhile(cluster, lambda: cluster.host.fill_pool(pool, 100, node=node))
+    assert_error(response, 500, "incomplete", details=TEXT, data=STOPPED_CLONE)
+
+
+THIN_STORAGE = "lvmthin: local-lvm\n\tthinpool data\n\tvgname pve\n"
+
+
+@table(
+    "storage_cfg, container",
+    {
+        "trailing spaces": (THIN_STORAGE.replace("\n", " \n"), {}),
+        "spaces, a comment and another order": (
+            "# thin\nlvmthin:local-lvm\n  vgname   pve\n# a comment\n  thinpool\tdata", {}
+        ),
+        "the volume is not the first option": (
+            THIN_STORAGE, {"rootfs": "size=8G,local-lvm:vm-104-disk-0"}
+        ),
+        "the volume has its key": (THIN_STORAGE, {"rootfs": "size=8G,volume=local-lvm:disk"}),
+    },
+)  # fmt: skip
+def test_a_full_thin_pool_is_found_in_files_that_were_edited_by_hand(api, storage_cfg, container):
+    api.host.add(104, **container)
+    write_file(api.host.pve / "storage.cfg", storage_cfg)
+    api.host.fill_pool("pve/data", 100)
+    assert_error(change(api, "clone"), 409, "nothing_done", error=Mentions("local-lvm"))
+    assert api.host.changes() == []
+
+
+# States of a thin pool that takes no more writes, although 60 % of its data space is free.
+with_unusable_pools = table(
+    "state",
+    {
+        "metadata full": {"metadata_percent": 99.9},
+        "metadata read-only": {"health": "M"},
+        "out of data space": {"health": "D"},
+        "failed": {"health": "F"},
+    },
+)
+
+
+@with_unusable_pools
+def test_a_clone_into_an_unusable_thin_pool_is_refused(api, state):
+    api.host.add(104)
+    api.host.fill_pool("pve/data", 40, **state)
+    assert_error(change(api, "clone"), 409, "nothing_done", error=Mentions("local-lvm"))
+    assert api.host.changes() == []
+
+
+@with_unusable_pools
+def test_a_clone_that_leaves_its_thin_pool_unusable_is_incomplete(api, state):
+    api.host.add(104)
+    response = clone_and_meanwhile(api, lambda: api.host.fill_pool("pve/data", 40, **state))
+    assert_error(response, 500, "incomplete", details=TEXT, data=STOPPED_CLONE)
+
+
+def test_a_clone_succeeds_if_the_pools_metadata_is_nearly_full(api):
+    api.host.add(104)
+    api.host.fill_pool("pve/data", 40, metadata_percent=99.8)
+    assert_success(change(api, "clone"), CLONED, STARTED_CLONE)
+
+
+LVS_FAILS = {"exit_status": 5, "stderr": '  Volume group "pve" not found\n'}
+UNCHECKED_CLONE = {**STARTED_CLONE, "warnings": [Mentions("lvs", "local-lvm")]}
+
+
+@table(
+    "fault",
+    {
+        "an error": LVS_FAILS,
+        "no figures": {"exit_status": 0, "stdout": "  107374182400     twi---tz--\n"},
+    },
+)
+def test_a_thin_pool_that_cannot_be_checked_after_a_clone_is_a_warning(api, fault):
+    api.host.add(104)
+    response = clone_and_meanwhile(api, lambda: api.host.inject("lvs", "all", **fault))
+    assert_success(response, CLONED, UNCHECKED_CLONE)
+
+
+def test_a_thin_pool_that_cannot_be_checked_before_a_clone_is_a_warning(api):
+    api.host.add(104)
+    api.host.inject("lvs", "all", **LVS_FAILS)
+    response = clone_and_meanwhile(api, lambda: api.host.clear_fault("lvs", "all"))
+    assert_success(response, CLONED, UNCHECKED_CLONE)
 
 
 def test_a_linked_clone_needs_no_room(api):
@@ -1103,6 +1360,15 @@ REPORTED_STATUS = {
     {
         "stopped": ({}, None, STOPPED_STATUS, {}),
         "template": ({"template": 1}, None, {**STOPPED_STATUS, "template": True}, {}),
+        "cpulimit below cores": ({"cpulimit": 1.5}, None, {**STOPPED_STATUS, "cpu": 1.5}, {}),
+        "cpulimit above cores": ({"cpulimit": 3}, None, STOPPED_STATUS, {}),
+        "cpulimit 0 is no limit": ({"cpulimit": 0}, None, STOPPED_STATUS, {}),
+        "only cpulimit": (
+            {"cores": None, "cpulimit": 3},
+            None,
+            {**STOPPED_STATUS, "cores": None, "cpu": 3},
+            {},
+        ),
         "locked and without limits": (
             {"cores": None, "memory": None, "swap": None, "lock": "backup"},
             None,
@@ -1417,6 +1683,7 @@ JSON = "application/json"
         "text": ("/scale/cores", BODY, "text/plain", 415),
         "parameter in the query": ("/scale/cores?vm_id=104", b'{"cores": 1}', JSON, 400),
         "array": ("/scale/cores", b"[1]", JSON, 400),
+        "null": ("/scale/cores", b"null", JSON, 400),
         "truncated": ("/scale/cores", b"{", JSON, 400),
         "two values": ("/scale/cores", b'{"vm_id": 104, "cores": 1, "cores": 4}', JSON, 400),
         "NaN": ("/scale/cores", b'{"vm_id": 104, "cores": 1, "x": NaN}', JSON, 400),
@@ -1435,6 +1702,19 @@ def test_a_post_takes_a_json_object(api, path, body, content_type, status):
 
 
 @table(
+    "body, position",
+    {
+        "missing comma": (b'{"vm_id": 104 "cores": 1}', "line 1, column 15"),
+        "single quotes in the third line": (b"{\n\n  'vm_id': 104}", "line 3, column 3"),
+        "not UTF-8": (b'{"vm_id": "\xff"}', "byte 11"),
+    },
+)
+def test_invalid_json_is_refused_with_its_position(api, body, position):
+    error = Mentions("JSON", f" {position}:")
+    assert_error(api.post("/scale/cores", body), 400, "nothing_done", error=error)
+
+
+@table(
     "query, body, status",
     {
         "query": ("vm_id=104&snapshot_name=old", None, 200),
@@ -1446,6 +1726,24 @@ def test_a_delete_takes_parameters_from_query_and_body(api, query, body, status)
     api.host.add(104, snapshots=["old"])
     assert api.delete(f"/snapshot/delete?{query}", body).status == status
     assert api.host.snapshots(104) == ([] if status == 200 else ["old"])
+
+
+@table(
+    "body, content_type, status",
+    {
+        "null": (b"null", JSON, 200),
+        "null as text": (b"null\n", "text/plain", 200),
+        "empty string": (b'""', JSON, 200),
+        "empty string as a form": (b'""', "application/x-www-form-urlencoded", 200),
+        "another string": (b'"a"', JSON, 400),
+        "false": (b"false", JSON, 400),
+        "an object as text": (b"{}", "text/plain", 415),
+    },
+)
+def test_a_delete_with_a_query_may_have_a_body_that_says_nothing(api, body, content_type, status):
+    api.host.add(104)
+    response = api.delete("/clone/delete?vm_id=104", body, headers={"Content-Type": content_type})
+    assert (response.status, api.host.exists(104)) == (status, status != 200)
 
 
 @pytest.mark.parametrize(
@@ -1545,6 +1843,15 @@ def test_a_well_framed_request_is_accepted(api, data, expected):
         "two lengths": (raw_post(JSON_TYPE, LENGTH, "Content-Length: 1"), 400),
         "length with a sign": (raw_post(JSON_TYPE, f"Content-Length: +{len(BODY)}"), 400),
         "length with an underscore": (raw_post(JSON_TYPE, "Content-Length: 2_6"), 400),
+        "empty length": (raw_request(GET, "Content-Length:"), 400),
+        "empty coding": (raw_request(GET, "Transfer-Encoding:"), 400),
+        "empty coding and a length": (raw_post(JSON_TYPE, LENGTH, "Transfer-Encoding: "), 400),
+        "chunks and an empty length": (
+            chunked_post(chunk(BODY) + LAST_CHUNK, "Content-Length:"),
+            400,
+        ),
+        "bare LF": (raw_request(GET).replace(b"\r", b""), 400),
+        "bare LF at the end of the head": (raw_request(GET)[:-2] + b"\n", 400),
         "a type that browsers allow": (
             raw_post("Content-Type: text/plain; a=b, application/json", LENGTH),
             415,
@@ -1821,8 +2128,9 @@ def test_authentication_can_be_disabled_with_a_warning(start):
 
 
 RESTRICTIONS = {
-    "protected": [107],
-    "allowed": [104, 105, 107],
+    "protected": [106, 107],
+    "allowed": [104, 105, 106, 107, 111],
+    "clone_only": [107, 110, 111],
     "max_cores": 8,
     "max_memory_mb": 4096,
 }
@@ -1831,11 +2139,26 @@ RESTRICTIONS = {
 @table(
     "kind, parameters, status, setting",
     {
-        "protected": ("set", {"vm_id": 107}, 403, "protected"),
+        "protected": ("set", {"vm_id": 106}, 403, "protected"),
         "not allowed": ("set", {"vm_id": 108}, 403, "allowed"),
         "not allowed and not there": ("set", {"vm_id": 555555}, 403, "allowed"),
-        "protected source": ("clone", {"vm_id": 107}, 403, "protected"),
+        "protected source": ("clone", {"vm_id": 106}, 403, "protected"),
+        "protected source that is clone only": ("clone", {"vm_id": 107}, 403, "protected"),
+        "source not allowed": ("clone", {"vm_id": 108}, 403, "allowed"),
         "clone not allowed": ("clone", {"new_vm_id": 109}, 403, "allowed"),
+        "clone only, and the clone not allowed": (
+            "clone",
+            {"vm_id": 110, "new_vm_id": 109},
+            403,
+            "allowed",
+        ),
+        "clone only as the id of a clone": ("clone", {"new_vm_id": 111}, 403, "clone_only"),
+        "clone only although allowed": ("destroy", {"vm_id": 111}, 403, "clone_only"),
+        **{
+            f"clone only, {kind}": (kind, {"vm_id": 110}, 403, "clone_only")
+            for kind in CHANGES
+            if kind != "clone"
+        },
         "too many cores": ("set", {"cores": 9}, 400, "max_cores"),
         "too much memory": ("memory", {"memory": 4097}, 400, "max_memory_mb"),
         "too much swap": ("memory", {"memory": 64, "swap": 4097}, 400, "max_memory_mb"),
@@ -1843,7 +2166,7 @@ RESTRICTIONS = {
 )
 def test_the_configuration_can_forbid_a_change(start_shared, kind, parameters, status, setting):
     api = start_shared(containers=RESTRICTIONS)
-    api.host.add_many([104, 107, 108])
+    api.host.add_many([104, 106, 107, 108, 110])
     assert_error(change(api, kind, **parameters), status, "nothing_done", error=Mentions(setting))
     assert api.host.calls() == []
 
@@ -1852,6 +2175,7 @@ def test_the_configuration_can_forbid_a_change(start_shared, kind, parameters, s
     "kind, parameters",
     {
         "clone": ("clone", {}),
+        "clone of a running container that is clone only": ("clone", {"vm_id": 110}),
         "cores": ("set", {"cores": 8}),
         "memory and swap": ("memory", {"memory": 4096, "swap": 4096}),
     },
@@ -1859,6 +2183,7 @@ def test_the_configuration_can_forbid_a_change(start_shared, kind, parameters, s
 def test_a_change_within_the_restrictions_is_allowed(start_shared, kind, parameters):
     api = start_shared(containers=RESTRICTIONS)
     api.host.add(104)
+    api.host.add(110, running=True)
     assert change(api, kind, **parameters).status == 200
 
 
@@ -1969,6 +2294,16 @@ def test_who_counts_as_one_client_behind_a_proxy(start_shared, first, header, se
     api.wait_for_log(f" {first} GET /routes 200 ", "access_log")
 
 
+def test_no_requests_remain_after_a_reload_has_lowered_the_rate_limit(start):
+    api = start(rate_limiting={"time_window_seconds": 3600})
+    assert [get_as(api, "192.0.2.7").status for _ in range(3)] == [200, 200, 200]
+    api.write_config(rate_limiting={"max_requests_per_minute": 1, "time_window_seconds": 3600})
+    api.reload()
+    api.wait_for_log("reloaded")
+    response = get_as(api, "192.0.2.7")
+    assert (response.status, response.headers["X-RateLimit-Remaining"]) == (429, "0")
+
+
 def test_loopback_clients_are_not_limited(start):
     api = start(rate_limiting={"max_requests_per_minute": 1})
     for response in [api.get("/routes") for _ in range(3)]:
@@ -2052,6 +2387,12 @@ IN_USE = "Logical volume pve/x in use."
 OFFLINE = "storage 'nas' is not online"
 CLEANUP = "snapshot create failed: starting cleanup\n"
 TASK_LIST = "closing file '/var/log/pve/tasks/active' failed"
+INTERRUPT = "received interrupt"
+# What pct prints at every call on some hosts.
+USER_NOTICE = "user config - ignore invalid privilege 'VM.Monitor'\n"
+STORAGE_NOTICE = "file /etc/pve/storage.cfg line 21 (skip section 'gv0'): unsupported type 'x'\n"
+PLUGIN_NOTICE = 'Error loading storage plugin "PVE::Storage::Custom::Nas": newer API (14 > 13)\n'
+DATACENTER_NOTICE = "parse error in '/etc/pve/datacenter.cfg' - 'tag-style': invalid format\n"
 # Options of `Host.inject`: what happens to the container while pct fails.
 GETS_LOCKED = {"lock": "backup"}
 STOPS = {"running": False}
@@ -2106,6 +2447,14 @@ def fail_change(start_shared):
         "snapshot, storage lock": ("snapshot", False, STORAGE_LOCK, {}, 409),
         "clone, storage offline": ("clone", False, f"clone failed: {OFFLINE}", {}, 503),
         "resize, storage offline": ("resize", False, OFFLINE, EXITS_0, 503),
+        "stop, no worker": ("stop", True, "got no worker upid - start worker failed", {}, 503),
+        # A notice comes before the refusal.
+        "set, notice of user.cfg": ("set", True, USER_NOTICE + BACKUP_LOCK, {}, 409),
+        "start, notice of storage.cfg": ("start", False, STORAGE_NOTICE + NO_QUORUM, {}, 503),
+        "resize, notice of a plugin": ("resize", False, PLUGIN_NOTICE + OFFLINE, EXITS_0, 503),
+        "clone, notice of datacenter.cfg": (
+            "clone", False, DATACENTER_NOTICE + "CT 105 already exists on node 'pve'", {}, 409
+        ),
     },
 )  # fmt: skip
 def test_a_failure_without_effect_is_nothing_done(
@@ -2145,7 +2494,17 @@ def test_a_failure_without_effect_is_nothing_done(
         "clone, cleanup failed": ("clone", False, "clone failed: lvremove 'pve/x' error", {}, 500),
         "resize, cut off earlier": ("resize", False, "disk is already at specified size", {}, 409),
         "resize, write denied": ("resize", False, WRITE_DENIED, EXITS_0, 500),
+        "resize, interrupted": ("resize", True, INTERRUPT, {}, 500),
+        "resize, interrupted after the volume has grown": (
+            "resize", True, INTERRUPT, {**EXITS_0, "works": True}, 500
+        ),
+        "resize, unknown error after a notice": ("resize", False, USER_NOTICE + "odd", {}, 500),
+        "clone, unknown error": ("clone", False, "clone failed: odd", {}, 500),
+        "clone, volume remains": (
+            "clone", False, "clone failed: cannot destroy 'tank/x': dataset is busy", {}, 409
+        ),
         # The output shows that pct had begun.
+        "set, locked after an unknown line": ("set", True, f"odd\n{BACKUP_LOCK}", {}, 409),
         "snapshot, cleanup": ("snapshot", True, "no space left", {"stdout": CLEANUP}, 409),
         "snapshot, cleanup with lvremove": (
             "snapshot", True, "no space left", {"stdout": CLEANUP + "lvremove x\n"}, 409
@@ -2207,6 +2566,15 @@ def test_a_power_request_succeeds_if_the_state_is_reached_anyway(
     assert_success(response, message, {"warnings": [Mentions(stderr)]})
 
 
+@pytest.mark.parametrize("description", ["plain", "--memory", "--start"])
+def test_the_arguments_of_a_command_do_not_affect_its_outcome(api, description):
+    api.host.add(104, running=True)
+    api.host.inject("snapshot", 104, stderr=WRITE_DENIED + "\n")
+    response = change(api, "snapshot", description=description)
+    assert_error(response, 503, "nothing_done", error=WRITE_DENIED, details=WRITE_DENIED)
+    assert api.host.changes() == [f"pct snapshot 104 new --description {description}"]
+
+
 BAD_PARAMETER = "400 Parameter verification failed.\n"
 USAGE = "pct snapshot <vmid> <snapname> [OPTIONS]\n"
 
@@ -2260,6 +2628,7 @@ HOOK_ERROR = "hookscript error for 104 on post-start: command 'x' failed: exit c
         "lock wait": ("set", "", LOCK_WAIT, []),
         "stderr": ("set", "", f"{LOCK_WAIT}{OLD_PLUGIN}\n", [OLD_PLUGIN]),
         "stderr of a resize": ("resize", "", f"{OLD_PLUGIN}\n", [OLD_PLUGIN]),
+        "notice of a resize": ("resize", "", USER_NOTICE, [USER_NOTICE.strip()]),
         "LVM notice": ("snapshot", "  WARNING: You have not turned on protection\n", "", []),
         "hook script": ("start", f"hook says no\n{HOOK_ERROR}\nhook says hi\n", "", [HOOK_ERROR]),
     },
@@ -2319,6 +2688,14 @@ def test_an_exception_in_a_change_is_an_internal_error_and_frees_the_container(s
     assert change(api, "set").status == 200
 
 
+def test_an_exception_in_counting_a_change_blocks_neither_its_container_nor_a_stop(start):
+    api = start(broken={"count_scaling": "raise"})
+    api.host.add(104)
+    assert [change(api, "set").status for _ in range(2)] == [200, 200]
+    assert api.stop() == 0
+    assert "ZeroDivisionError: injected by a test" in api.log("error_log")
+
+
 # Proxmox HA
 
 HA_STOP = "ha-manager crm-command stop ct:104 0"
@@ -2366,12 +2743,105 @@ def test_a_state_that_ha_has_reached_needs_no_command(api):
         "shutdown, mounted": ({**RUNNING_UNDER_HA, "lock": "mounted"}, "shutdown", 409, "mounted"),
         "rollback, mounted": ({**RUNNING_UNDER_HA, "lock": "mounted"}, "rollback", 409, "mounted"),
         "missing snapshot": ({**RUNNING_UNDER_HA, "snapshots": []}, "rollback", 404, "old"),
+        "stop while a backup has it down": (
+            {"ha": "started", "lock": "backup"}, "stop", 409, "backup"
+        ),
+        "reboot after HA was told to stop it": (
+            {"ha": ("stopped", "started"), "running": True}, "reboot", 409, "HA"
+        ),
+        "reboot while HA is stopping it": (
+            {"ha": ("started", "request_stop"), "running": True}, "reboot", 409, "HA"
+        ),
     },
-)
+)  # fmt: skip
 def test_a_request_that_cannot_succeed_never_reaches_ha(api, container, kind, status, fact):
     api.host.add(104, **{"snapshots": ["old"], **container})
     assert_error(change(api, kind), status, "nothing_done", error=Mentions(fact))
     assert (api.host.changes(), api.host.is_running(104)) == ([], "running" in container)
+
+
+@table(
+    "vm_id, status, commands",
+    {"this container": (104, 409, []), "another": (1040, 200, ["pct reboot 104 --timeout 60"])},
+)
+def test_a_stop_that_waits_for_the_ha_manager_forbids_a_reboot(api, vm_id, status, commands):
+    api.host.add(104, **RUNNING_UNDER_HA)
+    write_file(api.host.pve / "ha/crm_commands", f"stop ct:{vm_id} 0\n")
+    assert (change(api, "reboot").status, api.host.changes()) == (status, commands)
+
+
+def test_a_stop_waits_until_ha_considers_the_container_started(start):
+    """Another change gets its turn only when the stop has begun to wait."""
+    api = start(proxmox={"max_commands": 1}, constants={"SLOW_SECONDS": 600})
+    api.host.add(104, ha=("started", "stopped"))
+    api.host.add(105)
+    stop = api.background(change, api, "stop")
+    wait_for_states(api, ["running"])
+    assert change(api, "set", 105).status == 200
+    api.host.set_running(104, True)
+    api.host.set_ha(104, "started")
+    assert_success(stop.result(), "Stopped VM 104")
+    assert api.host.changes() == ["pct set 105 --cores 1", HA_STOP]
+    assert not api.host.is_running(104)
+
+
+def add_with_two_snapshots(host, storage, *lines):
+    """Add a container under HA with the snapshots `old` and `newer`; `lines` go into `old`."""
+    rootfs = f"{storage}:vm-104-disk-0,size=8G"
+    host.add(104, rootfs=rootfs, parent="newer", **RUNNING_UNDER_HA)
+    host.append_to_config(104, "", "[old]", f"rootfs: {rootfs}", "snaptime: 1", *lines)
+    host.append_to_config(104, "", "[newer]", f"rootfs: {rootfs}", "snaptime: 2", "parent: old")
+
+
+@table(
+    "storage, lines, error",
+    {
+        "an older snapshot on ZFS": ("local-zfs", [], Mentions("ZFS", "'old'", "'newer'")),
+        "an incomplete snapshot": ("local-lvm", ["snapstate: delete"], Mentions("old", "delete")),
+    },
+)
+def test_ha_does_not_stop_a_container_for_an_impossible_rollback(api, storage, lines, error):
+    add_with_two_snapshots(api.host, storage, *lines)
+    assert_error(change(api, "rollback"), 409, "nothing_done", error=error)
+    assert (api.host.changes(), api.host.is_running(104)) == ([], True)
+
+
+@table(
+    "storage, name",
+    {"the newest on ZFS": ("local-zfs", "newer"), "an older one on LVM-thin": ("local-lvm", "old")},
+)
+def test_ha_stops_a_container_for_a_rollback_that_its_storage_allows(api, storage, name):
+    add_with_two_snapshots(api.host, storage)
+    response = change(api, "rollback", snapshot_name=name)
+    assert_success(response, f"Rolled back VM 104 to snapshot '{name}'")
+    assert api.host.changes() == [HA_STOP, f"pct rollback 104 {name} --start 1"]
+
+
+def test_the_refusal_to_delete_a_container_under_ha_names_a_command_that_works(api):
+    api.host.add(104, **RUNNING_UNDER_HA)
+    response = change(api, "destroy")
+    error = Mentions("ha-manager remove ct:104")
+    assert_error(response, 409, "nothing_done", error=error, details=Mentions("HA resources"))
+    assert "purge" not in response.body["error"]
+    assert api.host.is_running(104)
+
+
+@table(
+    "ha, resources, command",
+    {
+        "trailing space": ("started", "ct: 104 \n\tstate started \n", HA_STOP),
+        "no space and no options": ("started", "vm: 900\n\n# web\nct:104", HA_STOP),
+        "the next service is ignored": (
+            "started", "ct: 104\n\nct: 105\n\tstate ignored\n", HA_STOP
+        ),
+        "ignored": (("ignored", ""), "ct: 104\n# for now\n  state   ignored \n", "pct stop 104"),
+    },
+)  # fmt: skip
+def test_ha_resources_may_be_edited_by_hand(api, ha, resources, command):
+    api.host.add(104, running=True, ha=ha)
+    write_file(api.host.pve / "ha/resources.cfg", resources)
+    assert_success(change(api, "stop"), "Stopped VM 104")
+    assert api.host.changes() == [command]
 
 
 def test_ha_restarts_the_container_after_a_refused_rollback(api):
@@ -2484,6 +2954,93 @@ def test_a_change_of_a_clone_waits_until_the_clone_is_finished(api):
         wait_for_states(api, ["waiting", "running"], 105)
     assert_success(clone.result(), CLONED, STARTED_CLONE)
     assert_success(resize.result(), "Storage increased by 5 GB for VM 105")
+
+
+def test_a_change_may_be_queued_before_its_container_is_cloned(api):
+    api.host.add(104)
+    with api.host.hold("set", 104):
+        assert change(api, "set", headers=ASYNC).status == 202
+        assert change(api, "clone", headers=ASYNC).status == 202
+        deletion = api.background(change, api, "destroy", 105)
+        wait_for_states(api, ["waiting", "waiting"], 105)
+    assert_success(deletion.result(), "Deleted VM 105")
+    assert api.host.changes()[1:] == [
+        "pct clone 104 105 --hostname web",
+        "pct start 105",
+        "pct destroy 105 --force 1",
+    ]
+
+
+def queue_change(api, kind):
+    """Request a change, and return its Future when the daemon has read the container's file."""
+    path = api.host.config_path(104)
+    content = path.read_bytes()
+    make_hang(path)
+    request = api.background(change, api, kind)
+
+    def open_for_a_reader():
+        with contextlib.suppress(OSError):
+            return os.open(path, os.O_WRONLY | os.O_NONBLOCK)
+
+    with open(wait_until(open_for_a_reader), "wb") as fifo:
+        write_file(path, content)
+        fifo.write(content)
+    return request
+
+
+def replace_while_queued(api, kind, old, new):
+    """Queue a change, give container 104 new settings meanwhile, and return the response."""
+    api.host.add(104, snapshots=["old"], **old)
+    api.host.inject("set", 104, exit_status=0)
+    with api.host.hold("set", 104):
+        assert change(api, "set", headers=ASYNC).status == 202
+        api.host.wait_until_held("set", 104)
+        request = queue_change(api, kind)
+        api.host.add(104, snapshots=["old"], running=True, **new)
+    return request.result()
+
+
+FIRST_NIC = "name=eth0,hwaddr=02:00:00:00:00:0A"
+SECOND_NIC = "name=eth1,hwaddr=02:00:00:00:00:0B"
+
+
+@table(
+    "kind, old, new",
+    {
+        "delete": ("destroy", {"net0": FIRST_NIC}, {"net0": SECOND_NIC}),
+        "rollback": ("rollback", {"net0": FIRST_NIC}, {"net0": SECOND_NIC}),
+        "the old one had no network": ("destroy", {"net0": None}, {"net0": SECOND_NIC}),
+        "the new one has no network": ("destroy", {"net0": FIRST_NIC}, {"net0": None}),
+    },
+)
+def test_a_queued_change_spares_another_container_that_got_the_id(api, kind, old, new):
+    response = replace_while_queued(api, kind, old, new)
+    assert_error(response, 409, "nothing_done", error=Mentions(104, "MAC"))
+    assert (api.host.changes(), api.host.is_running(104)) == (["pct set 104 --cores 1"], True)
+
+
+@table(
+    "old, new",
+    {
+        "other settings": ({"net0": FIRST_NIC}, {"net0": FIRST_NIC, "hostname": "b", "cores": 1}),
+        "another interface": ({"net0": FIRST_NIC}, {"net0": FIRST_NIC, "net1": SECOND_NIC}),
+        "the address in lower case": ({"net0": FIRST_NIC}, {"net0": FIRST_NIC.lower()}),
+        "no network": ({"net0": None}, {"net0": None, "cores": 1}),
+    },
+)
+def test_a_container_that_was_only_edited_is_still_the_same(api, old, new):
+    assert_success(replace_while_queued(api, "destroy", old, new), "Deleted VM 104")
+
+
+def test_a_container_that_was_rolled_back_to_older_settings_is_still_the_same(api):
+    api.host.add(104, net0=FIRST_NIC)
+    api.host.append_to_config(104, "", "[old]", "hostname: older", f"net0: {SECOND_NIC}")
+    with api.host.hold("rollback", 104):
+        assert change(api, "rollback", headers=ASYNC).status == 202
+        api.host.wait_until_held("rollback", 104)
+        deletion = queue_change(api, "destroy")
+    assert_success(deletion.result(), "Deleted VM 104")
+    assert api.host.changes() == ["pct rollback 104 old", "pct destroy 104 --force 1"]
 
 
 def test_operations_show_each_state(api):
@@ -3025,7 +3582,8 @@ def test_the_status_of_a_remote_container_comes_from_its_report(cluster, node, r
 def test_cpu_usage_is_relative_to_a_lower_cpulimit(cluster):
     cluster.host.add(104, node="pve2", cores=2, cpulimit=1)
     cluster.host.report_container(104, cpus=2, cpu=0.25)
-    assert get_data(cluster, "/resource/vm/status?vm_id=104")["cpu_usage"] == 50
+    status = get_data(cluster, "/resource/vm/status?vm_id=104")
+    assert (status["cpu"], status["cpu_usage"]) == (1, 50)
 
 
 def test_the_list_has_the_containers_of_all_nodes_and_metrics_only_local_ones(cluster):
@@ -3327,6 +3885,27 @@ def test_the_metrics_of_a_stopped_container_and_a_template(api):
     }
 
 
+@table(
+    "tags, labels",
+    {
+        "none": (None, []),
+        "two": ("web;prod", ["web", "prod"]),
+        "other separators and a repetition": ("web, prod web", ["web", "prod"]),
+        "a quote": ('a"b', ['a\\"b']),
+    },
+)
+def test_each_tag_of_a_container_is_a_series(api, tags, labels):
+    api.host.add(104, tags=tags)
+    expected = {f'container_tag_info{{container_id="104",tag="{tag}"}}': 1 for tag in labels}
+    assert samples_of(api, "container_tag_info") == expected
+
+
+def test_a_label_has_only_the_escapes_that_prometheus_knows(api):
+    api.host.add(104, hostname="a\tb\\é")
+    expected = {'container_info{container_id="104",name="a\tb\\\\é"}': 1}
+    assert samples_of(api, "container_info") == expected
+
+
 def test_scaling_is_counted_by_container_resource_and_result(start):
     api = start(containers={"max_cores": 8})
     api.host.add(104)
@@ -3419,7 +3998,7 @@ def test_requests_and_commands_leak_no_file_descriptors(api):
 @needs("promtool")
 def test_promtool_accepts_the_metrics(api):
     api.host.add(104, running=True, hostname='a"b')
-    api.host.add(105, lock="backup")
+    api.host.add(105, lock="backup", hostname="a\tb\\é", tags="web;prod;web")
     api.host.report_container(104, **REPORT)
     assert [change(api, "set", vm_id).status for vm_id in (104, 105)] == [200, 409]
     result = run(["promtool", "check", "metrics"], input=api.get("/metrics").body)
@@ -3694,6 +4273,64 @@ def test_the_daemon_does_not_start_without_a_configuration(cli, tmp_path, exists
     assert (result.returncode, result.stderr) == (78, Mentions(path))
 
 
+def test_a_missing_configuration_file_is_reported_with_one_that_works(cli, check_config, tmp_path):
+    result = cli("--config", tmp_path / "none.yaml")
+    reason, example = result.stderr.split("\n\n")
+    assert reason == Mentions(tmp_path / "none.yaml", "does not exist", "--config")
+    assert example == Mentions("openssl rand")
+    assert refused_lines(check_config(example)) == [2], "the placeholder is not a key"
+    assert accepted_keys(check_config(example.replace("KEY", KEY_A))) == [fingerprint(KEY_A)]
+
+
+@table(
+    "line, is_named",
+    {
+        "as indentation": ("\xa0\xa0port: 5000".encode(), True),
+        "after the colon": ("  port:\xa05000".encode(), True),
+        "in Latin-1": (b"  port:\xa05000", True),
+        "in another line": ("  port: none\n# a\xa0b".encode(), False),
+    },
+)
+def test_a_no_break_space_in_a_wrong_line_is_named(check_config, line, is_named):
+    result = check_config(MINIMAL_CONFIG.encode() + b"server:\n" + line + b"\n")
+    assert refused_lines(result) == [4]
+    assert ("no-break space" in result.stderr) == is_named
+
+
+def test_a_configuration_file_may_have_at_most_1_mb(check_config):
+    largest = (MINIMAL_CONFIG + "#").ljust(MIB, "a")
+    assert accepted_keys(check_config(largest)) == [fingerprint(KEY_A)]
+    result = check_config(largest + "a")
+    assert (result.returncode, result.stderr) == (78, Mentions("FILE: ", MIB))
+
+
+@table(
+    "lines, warning",
+    {
+        "commented out": (
+            "  allowed:\n  #  - 104\n",
+            Mentions("warning: FILE:4: containers.allowed", "all containers"),
+        ),
+        "an item": ("  allowed:\n    - 104\n", ""),
+        "an empty list": ("  allowed: []\n", ""),
+        "another list": ("  protected:\n", ""),
+    },
+)
+def test_check_config_warns_if_allowed_has_no_items(check_config, lines, warning):
+    result = check_config(MINIMAL_CONFIG + "containers:\n" + lines)
+    assert (result.returncode, result.stdout, result.stderr) == (0, Mentions("FILE: ok"), warning)
+
+
+def test_allowed_without_items_allows_everything_and_is_logged_at_start_and_reload(start):
+    api = start(containers={"allowed": None})
+    api.host.add(104)
+    assert change(api, "set").status == 200
+    warning = Mentions("WARNING", api.config_path, "containers.allowed")
+    wait_until(lambda: api.log("error_log").splitlines() == [warning])
+    api.reload()
+    wait_until(lambda: api.log("error_log").splitlines() == [warning, warning])
+
+
 def test_random_strings_are_read_as_pyyaml_reads_them(check_config):
     """The strings are API keys, because --check-config prints their fingerprints."""
     yaml = pytest.importorskip("yaml")
@@ -3717,6 +4354,19 @@ def test_the_sample_configuration_only_lacks_a_key(check_config):
     assert len(refused_lines(check_config(text))) == 1
     with_key = text.replace("your-secret-api-key", KEY_A)
     assert accepted_keys(check_config(with_key)) == [fingerprint(KEY_A)]
+
+
+def test_the_sample_configuration_lists_every_setting_with_its_default():
+    text = (HERE / "lxc_autoscale_api.yaml").read_text().replace("your-secret-api-key", KEY_A)
+    declared = [
+        f"{name}.{setting.name}"
+        for name, section in module.SECTIONS.items()
+        for setting in dataclasses.fields(section)
+    ]
+    document = module.load_yaml(text)
+    assert sorted(document.values) == sorted(declared)
+    defaults = module.Config(authentication=module.AuthenticationConfig(api_key=KEY_A))
+    assert (module.build_config(document, credential=""), document.errors) == (defaults, {})
 
 
 @table(
@@ -3866,6 +4516,8 @@ def tls_config(certificate_path, key_path):
         "two keys": ("localhost.key", "localhost.key"),
         "missing key": ("localhost.pem", "none"),
         "only a key": (None, "localhost.key"),
+        "a directory as certificate": (".", "localhost.key"),
+        "a directory as key": ("localhost.pem", "."),
     },
 )
 @pytest.mark.usefixtures("certificate")
@@ -3998,6 +4650,13 @@ def test_the_unit_has_no_directive_that_restricts_pct():
     assert directives - harmless == set()
 
 
+def test_the_unit_checks_the_configuration_before_it_signals_a_reload():
+    text = (HERE / "lxc_autoscale_api.service").read_text()
+    (command,) = re.findall("(?m)^ExecStart=(.*)", text)
+    reload = re.findall("(?m)^ExecReload=(.*)", text)
+    assert reload == [f"{command} --check-config", "/bin/kill -HUP $MAINPID"]
+
+
 # Real addresses and processes, in a network namespace
 
 
@@ -4044,6 +4703,31 @@ def test_the_address_of_the_default_route_comes_first(api, init_pid, cgroup):
     add_with_init(api.host, init_pid, cgroup)
     addresses = get_data(api, "/resource/vm/status?vm_id=104")["addresses"]
     assert addresses == ["192.0.2.7", "172.17.0.1", "172.17.0.9"]
+
+
+@table(
+    "interface, net0",
+    {
+        "bridge": ("br-lan", "name=eth0,bridge=vmbr0"),
+        "VLAN": ("eth0.20", "name=eth0,bridge=vmbr0"),
+        "no net0": ("wan", None),
+    },
+)
+def test_the_interface_of_the_default_route_need_not_be_configured(
+    api, network, init_pid, interface, net0
+):
+    network.ip(
+        "address flush dev eth0",
+        f"link add {interface} type veth peer name other",
+        f"address add 198.51.100.7/24 dev {interface}",
+        "link set other up",
+        f"link set {interface} up",
+    )
+    add_with_init(api.host, init_pid, net0=net0)
+    assert get_data(api, "/resource/vm/status?vm_id=104")["addresses"] == []
+    network.ip("route replace default via 198.51.100.1")
+    addresses = get_data(api, "/resource/vm/status?vm_id=104")["addresses"]
+    assert addresses == ["198.51.100.7", "172.17.0.1", "172.17.0.9"]
 
 
 def test_uptime_is_the_age_of_the_containers_init(api, request):
@@ -4213,11 +4897,128 @@ def test_routes_and_openapi_list_the_same_endpoints(api):
     assert api.get("/routes").body == {"status": "success", "routes": routes}
 
 
-def test_the_page_names_every_endpoint_and_has_no_script(api):
+def test_the_page_is_a_table_of_every_endpoint_and_has_no_script(api):
     page = api.get("/").body
-    paths = [route["endpoint"] for route in api.get("/routes").body["routes"]]
-    assert [path for path in paths if path not in page and "/lxc/" not in path] == []
-    assert "<script" not in page
+    (rows,) = re.findall(r"(?s)<table>(.*)</table>", page)
+    shown = []
+    for row in re.findall("<tr><td>(.*)", rows):
+        endpoint, parameters, summary = (re.sub("<.*?>", "", cell) for cell in row.split("<td>"))
+        shown.append((endpoint, set(re.findall(r"\w+", parameters)), summary))
+    assert sorted(shown) == sorted(
+        (f"{method.upper()} {path}", openapi_parameters(description), description["summary"])
+        for path, methods in api.get("/openapi.json").body["paths"].items()
+        for method, description in methods.items()
+        if not path.startswith("/resource/lxc/")
+    )
+    topics = re.findall("<tbody><tr><th[^>]*>(.*)", rows)
+    assert topics == ["Scaling", "Snapshots", "Clones", "Power", "Status", "Service"]
+    assert not re.search(r"(?i)<script|javascript:|<[^>]*\son\w+=", page)
+
+
+JSON_TYPES = {
+    "object": [dict],
+    "array": [list],
+    "string": [str],
+    "integer": [int],
+    "number": [int, float],
+    "boolean": [bool],
+    "null": [type(None)],
+}
+
+
+def assert_matches_schema(value, schema, document):
+    """Check a value against a schema of /openapi.json, and allow no field that it does not name."""
+    if "anyOf" in schema:
+        schema, null = schema["anyOf"]
+        schema = null if value is None else schema
+    if "$ref" in schema:
+        schema = document["components"]["schemas"][schema["$ref"].rpartition("/")[2]]
+    assert type(value) in JSON_TYPES[schema["type"]]
+    assert value in schema.get("enum", [value])
+    if "items" in schema:
+        for item in value:
+            assert_matches_schema(item, schema["items"], document)
+    if "properties" in schema:
+        assert set(schema["required"]) <= set(value) <= set(schema["properties"])
+        for name, field in value.items():
+            assert_matches_schema(field, schema["properties"][name], document)
+
+
+def assert_documented(api, path, response, status):
+    document = api.get("/openapi.json").body
+    (description,) = document["paths"][path].values()
+    declared = description["responses"].get(str(status), description["responses"]["default"])
+    media_type = response.headers["Content-Type"].partition(";")[0]
+    assert response.status == status, response.body
+    assert_matches_schema(response.body, declared["content"][media_type]["schema"], document)
+
+
+@pytest.mark.parametrize("path", module.ENDPOINTS)
+def test_a_success_has_the_fields_that_openapi_declares(api, path):
+    api.host.add(104, running=True, snapshots=["old"], tags="web", mp0="tank:a,mp=/srv,size=1G")
+    api.host.report_container(104, **REPORT)
+    assert_error(change(api, "set", 999), 404, "nothing_done")  # a row for /operations
+    kinds = [kind for kind, (_, its_path, _) in CHANGES.items() if its_path == path]
+    values = {"vm_id": 104, "node_name": "proxmox"}
+    required = [name for name, needed in module.ENDPOINTS[path].parameters.items() if needed]
+    if kinds:
+        response = change(api, kinds[0])
+    else:
+        response = api.get(f"{path}?" + "&".join(f"{name}={values[name]}" for name in required))
+    assert_documented(api, path, response, 200)
+
+
+@table(
+    "options, status",
+    {
+        "accepted": ({"headers": ASYNC}, 202),
+        "invalid": ({"start": "maybe"}, 400),
+        "unauthorized": ({"key": None}, 401),
+        "incomplete": ({}, 500),
+    },
+)
+def test_other_responses_to_a_change_have_the_fields_that_openapi_declares(api, options, status):
+    api.host.add(104)
+    api.host.inject("start", 105, stderr="startup for container '105' failed\n")
+    assert_documented(api, "/clone/create", change(api, "clone", **options), status)
+    wait_until(lambda: all(row["ended"] for row in operations(api)))
+
+
+def test_refusals_of_the_health_check_have_the_fields_that_openapi_declares(start):
+    api = start(rate_limiting={"max_requests_per_minute": 1, "time_window_seconds": 3600})
+    api.host.inject("list", "all", stderr="Can't locate PVE/LXC.pm in @INC\n")
+    for status in (503, 429):
+        assert_documented(api, "/health/check", get_as(api, "192.0.2.7", "/health/check"), status)
+
+
+def objects_in(value):
+    """Yield every object of a JSON value, at any depth."""
+    if isinstance(value, dict):
+        yield value
+        value = list(value.values())
+    if isinstance(value, list):
+        for item in value:
+            yield from objects_in(item)
+
+
+def test_openapi_allows_more_fields_in_responses_but_not_in_requests(api):
+    def additional_properties(value):
+        schemas = [each for each in objects_in(value) if each.get("type") == "object"]
+        return {schema.get("additionalProperties") for schema in schemas}
+
+    document = api.get("/openapi.json").body
+    endpoints = [each for methods in document["paths"].values() for each in methods.values()]
+    assert additional_properties([each["responses"] for each in endpoints]) == {True}
+    assert additional_properties(document["components"]) == {True}
+    assert additional_properties([each.get("requestBody") for each in endpoints]) == {False}
+
+
+@pytest.mark.parametrize("name", ["ContainerStatus", "Container"])
+def test_openapi_declares_byte_counts_as_int64(api, name):
+    fields = api.get("/openapi.json").body["components"]["schemas"][name]["properties"]
+    int64 = {"type": "integer", "format": "int64", "description": "in bytes"}
+    for field in ("network_in", "network_out", "disk_read", "disk_write"):
+        assert fields[field] == {"anyOf": [int64, {"type": "null"}]}
 
 
 def test_every_openapi_reference_resolves(api):

@@ -133,8 +133,6 @@ class Host:
         (self.directory / "nodename").write_text(self.name)
         nodes_by_address = {address: node for node, address in self.addresses.items()}
         commands.write_record(self.directory / "addresses", nodes_by_address)
-        meminfo = "".join(f"{name}:  {size * 1024} kB\n" for name, size in MEMINFO_MB.items())
-        (self.directory / "meminfo").write_text(meminfo)
         self._install_commands()
         self._create_state()
 
@@ -165,6 +163,7 @@ class Host:
         if self.nodes:
             (self.pve / "corosync.conf").write_text("totem {\n}\n")
         self.set_members()
+        self.set_meminfo()
         commands.write_vmlist(self.directory)
         self.reports = {}
 
@@ -281,6 +280,12 @@ class Host:
     def add_node_directory(self, node):
         for name in ("lxc", "qemu-server"):
             (self.pve / "nodes" / node / name).mkdir(parents=True)
+
+    def set_meminfo(self, **megabytes):
+        """Write /proc/meminfo, with these figures instead of the defaults."""
+        sizes = {**MEMINFO_MB, **megabytes}
+        lines = [f"{name}:  {size * 1024} kB\n" for name, size in sizes.items()]
+        write_file(self.directory / "meminfo", "".join(lines))
 
     def set_members(self, quorate=True, offline=(), corosync=True):
         """Write /etc/pve/.members. Without corosync, it lists no nodes."""
