@@ -3,7 +3,8 @@
     pytest test_api.py                   run the tests
     python3 test_api.py --demo [PORT]    run the daemon on a simulated host; needs no pytest
 
-The simulated host, its commands and the HTTP client are in tools/.
+The simulated host, its commands and the HTTP client are in tools/. Pure functions, such as the
+parsers, are called directly.
 
 Every test starts with an empty host. Most use container 104, and 105 for its clone. Successful
 responses and command lines are compared as a whole. Errors and warnings are checked for the facts
@@ -5065,6 +5066,619 @@ def test_the_readme_lists_all_endpoints_and_parameters(api):
         for method, description in methods.items()
         if not path.startswith("/resource/lxc/")
     }
+
+
+# Pure functions: Proxmox's formats
+
+SPACES = ["", " ", "\t", "  \t"]
+
+
+def random_texts(pieces, count=1000, length=12):
+    """Return strings of up to `length` random pieces, the same ones in each run."""
+    generator = random.Random(1)
+    return [
+        "".join(generator.choices(pieces, k=generator.randint(0, length))) for _ in range(count)
+    ]
+
+
+def random_options(generator):
+    """Return a dict of one to five options whose values have no comma and no outer spaces."""
+    keys = generator.sample(["acl", "bridge", "hwaddr", "ip6", "mp", "name", "path", "size"], 5)
+    values = ["1", "8G", "/srv/a b", "fd00::1/64", "a=b", "a;b", "é#", "[x]"]
+    return {key: generator.choice(values) for key in keys[: generator.randint(1, 5)]}
+
+
+def test_a_section_is_parsed_into_settings_with_their_types():
+    values = {
+        "cores": "3",
+        "cpulimit": "1.5",
+        "lock": "backup",
+        "memory": "2048",
+        "mp0": "/srv,mp=/mnt",
+        "net0": "name=eth0,ip6=fd00::1/64",
+        "rootfs": "tank:root,size=8G",
+        "swap": "512",
+        "tags": "web;prod",
+        "unused0": "tank:old",
+    }
+    lines = ["#a%3A b", "#c", *(f"{key}: {value}" for key, value in values.items()), "lxc.a: 1"]
+    assert module.parse_section("\n".join(lines))._asdict() == {
+        "values": {**values, "description": "a: b\nc"},
+        "raw_lines": [("lxc.a", "1")],
+        "lock": "backup",
+        "cores": 3,
+        "cpulimit": 1.5,
+        "memory": 2048 * MIB,
+        "swap": 512 * MIB,
+        "tags": ["web", "prod"],
+        "disks": {"mp0": ("/srv", None, "/mnt"), "rootfs": ("tank:root", 8 * GIB, None)},
+        "networks": {"net0": {"name": "eth0", "ip6": "fd00::1/64"}},
+    }
+
+
+@table(
+    "text, name, expected",
+    {
+        "default memory": ("", "memory", 512 * MIB),
+        "default swap": ("", "swap", 0),
+        "no space": ("cores:4", "cores", 4),
+        "spaces and CR": ("cores: \t4 \r\n", "cores", 4),
+        "the last line counts": ("cores: 1\ncores: 4", "cores", 4),
+        "not a number": ("cores: many", "cores", None),
+        "upper case": ("Cores: 4", "values", {}),
+        "indented": (" cores: 4", "values", {}),
+        "no value": ("lock: \ncores: 4", "values", {"cores": "4"}),
+        "pending deletions": (
+            "cores: 4\nswap: 1\nmp0: a\ndelete: swap,mp0",
+            "values",
+            {"cores": "4"},
+        ),
+        "decimal comma": ("cpulimit: 0,5", "cpulimit", 0.5),
+        "cpulimit 0": ("cpulimit: 0.0", "cpulimit", None),
+        "cpulimit that is not finite": ("cpulimit: inf", "cpulimit", None),
+        "repeated raw lines": (
+            "lxc.a.b: c 1:2\nlxc.a.b = d=e\nlxc.cap.drop:",
+            "raw_lines",
+            [("lxc.a.b", "c 1:2"), ("lxc.a.b", "d=e"), ("lxc.cap.drop", "")],
+        ),
+    },
+)
+def test_the_lines_of_a_section_are_read_as_proxmox_reads_them(text, name, expected):
+    assert getattr(module.parse_section(text), name) == expected
+
+
+@table(
+    "text, sections",
+    {
+        "empty": ("", {"": ""}),
+        "snapshot and pending changes": (
+            "a: 1\n\n[old-1]\na: 2\n[pve:pending]\na: 3\n",
+            {"": "a: 1\n\n", "old-1": "\na: 2\n", "pve:pending": "\na: 3\n"},
+        ),
+        "trailing space": ("[old] \r\na: 2", {"": "", "old": "\na: 2"}),
+        "in a description": ("#[old]\n", {"": "#[old]\n"}),
+        "text after the bracket": ("[old] a\n", {"": "[old] a\n"}),
+    },
+)
+def test_a_configuration_is_split_at_its_headers(text, sections):
+    assert module.split_sections(text) == sections
+
+
+def test_random_configurations_are_read_as_they_were_written():
+    generator = random.Random(2)
+    for _ in range(300):
+        names = [
+            "",
+            *generator.sample(["a1", "b-2", "c_3", "pve:pending"], generator.randint(0, 4)),
+        ]
+        sections = {name: random_options(generator) for name in names}
+        lines = []
+        for name, values in sections.items():
+            lines += ["", f"[{name}]"] if name else []
+            lines += [f"{key}:{generator.choice(SPACES)}{value}" for key, value in values.items()]
+        text = "".join(f"{line}{generator.choice(SPACES)}\n" for line in lines)
+        found = module.split_sections(text).items()
+        assert {name: module.parse_section(part).values for name, part in found} == sections, text
+
+
+@table(
+    "text, properties",
+    {
+        "empty": ("", {}),
+        "default key": ("tank:a,size=8G", {"volume": "tank:a", "size": "8G"}),
+        "default key last": ("size=8G,tank:a", {"volume": "tank:a", "size": "8G"}),
+        "default key by name": ("volume=tank:a", {"volume": "tank:a"}),
+        "equals sign in a value": ("mp=/a=b", {"mp": "/a=b"}),
+        "empty parts": (",tank:a, ,", {"volume": "tank:a"}),
+    },
+)
+def test_a_property_string_is_parsed(text, properties):
+    assert module.parse_properties(text, default_key="volume") == properties
+
+
+def test_the_order_of_random_properties_does_not_matter():
+    generator = random.Random(3)
+    for _ in range(300):
+        options = random_options(generator)
+        parts = ["tank:a", *(f"{key}={value}" for key, value in options.items())]
+        generator.shuffle(parts)
+        assert module.parse_properties(",".join(parts), "volume") == {**options, "volume": "tank:a"}
+
+
+@table(
+    "text, sections",
+    {
+        "empty": ("", {}),
+        "two sections": (
+            "dir: a\n\tpath /b c\n\tshared\n\nct: 104\n",
+            {("dir", "a"): {"path": "/b c", "shared": ""}, ("ct", "104"): {}},
+        ),
+        "type in upper case": ("LVMthin: A", {("lvmthin", "A"): {}}),
+        "the first value counts": ("a: b\n\tc 1\n\tc 2", {("a", "b"): {"c": "1"}}),
+        "an empty line ends a section": ("a: b\n\n\tc 1", {("a", "b"): {}}),
+        "a line of spaces does not": ("a: b\n \n\tc 1", {("a", "b"): {"c": "1"}}),
+        "nor does a comment": ("a: b\n\t#c 0\n#\n\tc 1", {("a", "b"): {"c": "1"}}),
+        "a damaged header": ("a b\n\tc 1\n\nd: e", {("d", "e"): {}}),
+    },
+)
+def test_a_section_file_is_parsed(text, sections):
+    assert module.parse_section_file(text) == sections
+
+
+def test_spaces_and_comments_in_random_section_files_do_not_matter():
+    generator = random.Random(4)
+    for _ in range(300):
+        sections = {("dir", f"id-{number}"): random_options(generator) for number in range(3)}
+        text = ""
+        for (kind, name), options in sections.items():
+            text += f"{kind}:{generator.choice(SPACES)}{name}{generator.choice(SPACES)}\n"
+            for key, value in options.items():
+                indent, gap, end = generator.choices(SPACES[1:], k=3)
+                text += f"{indent}{key}{gap}{value}{end}\n" + generator.choice(["", "# a: b\n"])
+            text += "\n" * generator.randint(1, 3)
+        assert module.parse_section_file(text) == sections, text
+
+
+@pytest.mark.parametrize(
+    "text, size",
+    [
+        ("4096", 4096),
+        ("3K", 3072),
+        ("512M", 536870912),
+        ("8G", 8589934592),
+        ("8GiB", 8589934592),
+        ("0.5G", 536870912),
+        ("2T", 2199023255552),
+        ("0T", 0),
+        *[(text, None) for text in ["", "G", "8g", "8 G", "-8G", "8P", "1e3", "8.G", "8G\n"]],
+    ],
+)
+def test_a_size_is_parsed_into_bytes(text, size):
+    assert module.parse_size(text) == size
+
+
+def test_a_random_size_is_the_same_in_each_unit():
+    for gigabytes in random.Random(5).sample(range(1 << 19), 300):
+        texts = [f"{gigabytes << 10 * power}{unit}" for power, unit in enumerate([*"GMK", ""])]
+        assert [module.parse_size(text) for text in texts] == [gigabytes * GIB] * 4
+
+
+VE8_REPORT = "600:web:running:0:1000:2:0.25:7:8:9:10:11:12:13:14"
+VE8_USAGE = {
+    "uptime": 600,
+    "cpus": 2,
+    "cpu_share": 0.25,
+    "memory_used": 8,
+    "disk_size": 9,
+    "disk_used": 10,
+    "network_in": 11,
+    "network_out": 12,
+    "disk_read": 13,
+    "disk_write": 14,
+}
+
+
+@table(
+    "line, runs, usage",
+    {
+        "VE 8": (f"pve2.3-vm/104:{VE8_REPORT}", True, VE8_USAGE),
+        "VE 9": (
+            f"pve-vm-9.0/104:{VE8_REPORT}:15:1.6:1.7:1.8:1.9:2.1:2.2",
+            True,
+            {**VE8_USAGE, "cpu_pressure": 1.6, "io_pressure": 1.8, "memory_pressure": 2.1},
+        ),
+        "unknown figures": ("pve2.3-vm/104:0:web:stopped:U:1000:U:U", False, {"uptime": 0}),
+        "an exponent": ("pve2.3-vm/104:1e+15:web:running:0:1000", True, {"uptime": 10**15}),
+    },
+)
+def test_the_report_of_a_container_is_parsed(line, runs, usage):
+    assert module.parse_reports(line + "\n\0") == ({104: (1000, runs, module.Usage(**usage))}, {})
+
+
+@pytest.mark.parametrize("key", ["pve2-node", "pve-node-9.0"])
+def test_the_report_of_a_node_is_parsed(key):
+    report = module.NodeReport(1000, cpus=4, cpu_share=0.5, memory=7, disk_size=11, disk_used=12)
+    text = f"{key}/pve2:600::1000:0.3:4:0.5:0.6:7:8:9:10:11:12\npve2-storage/pve2/local:1000:1:2\n"
+    assert module.parse_reports(text) == ({}, {"pve2": report})
+
+
+@pytest.mark.parametrize("times", [(999, 1000), (1000, 999)])
+def test_the_later_of_two_reports_counts(times):
+    text = "".join(f"pve2.3-vm/104:1:a:running:0:{at}\npve2-node/a:1::{at}\n" for at in times)
+    reports = module.parse_reports(text)
+    assert (reports.containers[104].time, reports.nodes["a"].time) == (1000, 1000)
+
+
+def test_a_randomly_damaged_report_does_not_affect_the_next():
+    pieces = [":1", ":1", ":1", ":U", ":", ":nan", ":inf", ":-1", ":1e999", ":²", "x", "\0"]
+    for damage in random_texts(pieces, count=300, length=22):
+        lines = [f"{key}{damage}" for key in ("pve2.3-vm/105", "pve2.3-vm/x", "pve2-node/a")]
+        reports = module.parse_reports("\n".join([*lines, f"pve2.3-vm/104:{VE8_REPORT}"]))
+        assert reports.containers[104] == (1000, True, module.Usage(**VE8_USAGE)), damage
+
+
+def test_random_damage_in_a_configuration_does_not_affect_a_later_setting():
+    keys = ["cores", "cpulimit", "memory", "rootfs", "mp0", "net0", "lxc.a"]
+    pieces = [*(f"\n{key}: " for key in keys), "size=", "9" * 5000, *"019.,=:#%G []²٤\r\u2028"]
+    for damage in random_texts(pieces):
+        assert module.parse_section(f"{damage}\nswap: 7\n").swap == 7 * MIB, damage
+
+
+# Pure functions: labels of metrics
+
+
+@table(
+    "labels, text",
+    {
+        "none": ({}, ""),
+        "two": ({"id": 104, "le": 0.5}, '{id="104",le="0.5"}'),
+        "the three escapes": ({"a": '\\ " \n'}, r'{a="\\ \" \n"}'),
+        "nothing else is escaped": ({"a": "\t\r\x7fé{,}"}, '{a="\t\r\x7fé{,}"}'),
+    },
+)
+def test_labels_are_formatted_for_prometheus(labels, text):
+    assert module.format_labels(**labels) == text
+
+
+def test_random_label_values_can_be_read_back():
+    for value in random_texts('\\"\nn\t\r,}=é'):
+        found = re.fullmatch(r'\{a=("(?:[^"\\\n]|\\["\\n])*")\}', module.format_labels(a=value))
+        assert found and json.loads(found[1], strict=False) == value
+
+
+# Pure functions: the YAML subset
+
+
+@pytest.mark.parametrize(
+    "text, value",
+    [
+        ("", None),
+        ("  # a comment", None),
+        (" ~", None),
+        (" null", None),
+        (' "null"', "null"),
+        (" a b  # c", "a b"),
+        (" a#b", "a#b"),
+        (" ::1", "::1"),
+        (" +5", "5"),
+        (" 0", "0"),
+        (" '010'", "010"),
+        (" 'it''s # \\n'", "it's # \\n"),
+        (r' "\"\\\/\x41\u0042\U00000043"', '"\\/ABC'),
+        (" []", []),
+        (" [ a , 'b,]', ~, ]  # c", ["a", "b,]", None]),
+    ],
+)
+def test_a_yaml_value_is_parsed(text, value):
+    assert module.yaml_value(text) == value
+
+
+@pytest.mark.parametrize(
+    "text, fact",
+    [
+        *[(text, "quotes") for text in [" a: b", " {a: b}", " &a 1", " *a", " !a", " |", " - a"]],
+        *[(text, "quotes") for text in [' "a', ' "a" b', ' "a"#b', " [a] b", " [[a]]", " [,]"]],
+        (" [a", "comma"),
+        (" ['a' 'b']", "comma"),
+        (" 010", "octal"),
+        (r' "\p"', "backslash"),
+        (r' "\U00110000"', "backslash"),
+        (r' "\x00"', "control character"),
+        (" a\udcfc", "UTF-8"),
+    ],
+)
+def test_yaml_outside_the_subset_is_refused_with_a_reason(text, fact):
+    with pytest.raises(ValueError, match=fact):
+        module.yaml_value(text)
+
+
+def test_a_yaml_document_has_the_value_and_the_line_of_each_setting():
+    text = "---\n# c\na:\r\n  b: 1\r  'c':\n  - x\n\n  - y\nd:\n    e: [2]\n    f:\n"
+    assert dataclasses.asdict(module.load_yaml(text)) == {
+        "values": {"a.b": "1", "a.c": ["x", "y"], "d.e": ["2"], "d.f": None},
+        "lines": {"a": 3, "a.b": 4, "a.c": 5, "d": 9, "d.e": 10, "d.f": 11},
+        "errors": {},
+    }
+
+
+@table(
+    "lines, fact",
+    {
+        "tab": ("\tc: 1", "tabs"),
+        "no space after the colon": ("  c:1", "key: value"),
+        "deeper": ("   c: 1", "indentation"),
+        "shallower": (" c: 1", "indentation"),
+        "repeated setting": ("  b: 2", "twice"),
+        "repeated section": ("a:", "once"),
+        "section with a value": ("c: 1", "section"),
+        "item after a value": ("  - 2", "list item"),
+        "item left of its setting": ("  c:\n- 2", "list item"),
+        "items at two depths": ("  c:\n  - 2\n    - 3", "list item"),
+        "second document": ("---", "key: value"),
+    },
+)
+def test_a_wrong_yaml_line_is_reported_by_its_number(lines, fact):
+    text = f"a:\n  b: 1\n{lines}"
+    assert module.load_yaml(text).errors == {1 + text.count("\n"): Mentions(fact)}
+
+
+def test_a_random_yaml_value_that_is_accepted_means_the_same_in_pyyaml():
+    yaml = pytest.importorskip("yaml")
+    pieces = [*"abc" * 4, *"  []'\"" * 2, *",#:-?{}&*!|>%@`\\\t", "''", r"\x41", ", "]
+    accepted = 0
+    for text in random_texts(pieces, count=4000, length=6):
+        for value in (text, f"[{text}]"):
+            document = module.load_yaml(f"a:\n  b: {value}\n")
+            if not document.errors:
+                accepted += 1
+                assert yaml.safe_load(f"b: {value}\n") == {"b": document.values["a.b"]}, value
+    assert accepted > 1000
+
+
+# In linear time, each of these takes a fraction of a second. In quadratic time, it takes so many
+# minutes that `cli` gives up.
+@table(
+    "line",
+    {
+        "spaces in a string": "  port: a{} :",
+        "spaces before a string": "  port:{} 'a",
+        "spaces after a string": "  port: 'a'{} b",
+        "spaces in a list": "  port: [a{} {{",
+        "spaces after a comma": "  port: [a,{} ,",
+        "spaces after a key": "  port{} 1",
+        "spaces before a key": "{} port",
+    },
+)
+def test_a_long_wrong_line_is_refused_in_linear_time(check_config, line):
+    text = MINIMAL_CONFIG + "server:\n" + line.format(" " * 100000)
+    assert refused_lines(check_config(text)) == [4]
+
+
+# Pure functions: rules for parameters and settings
+
+
+# `accepted` has pairs of a value and what it becomes.
+@table(
+    "rule, accepted, refused",
+    {
+        "integer": (
+            module.integer(2, 10),
+            [(2, 2), (10, 10), ("007", 7), (4.0, 4), ("4.00", 4)],
+            [1, 11, "1_0", "1e1", "0x4", "9" * 5000, *NOT_INTEGERS],
+        ),
+        "number": (
+            module.number(1, 10, "a number"),
+            [(1, 1), (10.0, 10), ("2.50", 2.5)],
+            [0.99, 10.01, "2.", ".5", "nan", float("inf"), True, None, [2]],
+        ),
+        "string": (
+            module.string("[^b]+", 3, "a string"),
+            [("a", "a"), ("é😀c", "é😀c")],
+            ["", "ab", "aaaa", "\ud800", 1, None, ["a"]],
+        ),
+        "ip_string": (
+            module.ip_string("[^%]+", 20, "an address"),
+            [("dhcp", "dhcp"), ("192.0.2.5/24", "192.0.2.5/24"), ("FD00::1", "FD00::1")],
+            ["DHCP", "192.0.2.256", "192.0.2.5/33", "fe80::1%a", "fd00:0000:0000:0000::1", 5],
+        ),
+        "one_of": (
+            module.one_of("Auto", "off"),
+            [("AUTO", "Auto"), ("Off", "off"), ("false", "off"), ("no", "off")],
+            ["", "aut", "on", "true", None, ["off"]],
+        ),
+        "boolean": (
+            module.BOOLEAN,
+            [(True, True), ("Yes", True), (1, True), ("off", False), ("0", False)],
+            ["", "y", 2, 1.0, None, [True]],
+        ),
+    },
+)
+def test_a_rule_converts_what_it_accepts_and_refuses_the_rest(rule, accepted, refused):
+    assert [repr(rule.parse(value)) for value, _ in accepted] == [repr(to) for _, to in accepted]
+    assert [value for value in refused if rule.parse(value) is not None] == []
+
+
+@table("rule", module.PARAMETERS)
+def test_a_random_value_that_a_parameter_accepts_is_no_option_and_fits_its_schema(rule):
+    pieces = ["1", "1", "00", "rootfs", "dhcp", "::1", "/64", "a" * 8, *"-.,= \n\0\ud800٤"]
+    values = [rule.parse(text) for text in random_texts(pieces, count=3000, length=3)]
+    values = [value for value in values if value is not None]
+    assert values
+    for value in values:
+        assert type(value) in JSON_TYPES[rule.schema["type"]]
+        if "minimum" in rule.schema:
+            assert rule.schema["minimum"] <= value <= rule.schema["maximum"]
+        if isinstance(value, str):
+            assert b"\0" not in value.encode()
+            is_free_text = rule is module.PARAMETERS["description"]
+            assert is_free_text or re.fullmatch(r"[\w:][\w:./-]*", value, re.ASCII)
+
+
+# Pure functions: the outcome rule
+
+
+def step(command, stderr="", stdout="", exit_status=255):
+    return module.Step(command, command.name.split(), exit_status, stdout, stderr)
+
+
+def container_104(text="cores: 2\n", runs=True):
+    return {104: module.Container(104, module.Node("pve1"), text, runs)}
+
+
+def outcomes(*steps):
+    """Return the outcome if the container is unchanged, changed, and unreadable afterwards."""
+    states = [container_104(), container_104("cores: 1\n"), {}]
+    return [module.outcome_of(list(steps), container_104(), now) for now in states]
+
+
+ALWAYS_NOTHING_DONE = ["nothing_done"] * 3
+NOTHING_DONE_IF_UNCHANGED = ["nothing_done", "incomplete", "unknown"]
+NEVER_NOTHING_DONE = ["incomplete", "incomplete", "unknown"]
+ALWAYS_INCOMPLETE = ["incomplete"] * 3
+ALWAYS_UNKNOWN = ["unknown"] * 3
+COMMANDS = {name: each for name, each in vars(module).items() if isinstance(each, module.Command)}
+
+
+@table(
+    "steps, expected",
+    {
+        "no command": ([], ALWAYS_NOTHING_DONE),
+        "lost connection": ([step(module.SET, exit_status=None)], ALWAYS_UNKNOWN),
+        "signal after a refusal": ([step(module.SET, BACKUP_LOCK, "", -9)], ALWAYS_UNKNOWN),
+        "signal in an earlier step": (
+            [step(module.CLONE, exit_status=-9), step(module.DELSNAPSHOT, exit_status=0)],
+            ALWAYS_UNKNOWN,
+        ),
+        "refusal after a success": (
+            [step(module.CLONE, exit_status=0), step(module.START, BACKUP_LOCK)],
+            ALWAYS_INCOMPLETE,
+        ),
+        "success": ([step(module.SET, exit_status=0)], ALWAYS_INCOMPLETE),
+        "request to HA": ([step(module.HA_MANAGER, exit_status=0)], ALWAYS_UNKNOWN),
+        "bad parameter": ([step(module.CLONE, f"{BAD_PARAMETER}a: b")], ALWAYS_NOTHING_DONE),
+        "failed hotplug": (
+            [step(module.SET, f"{BAD_PARAMETER}cores: unable to hotplug")],
+            ALWAYS_INCOMPLETE,
+        ),
+        "refusal": ([step(module.SET, BACKUP_LOCK)], ALWAYS_NOTHING_DONE),
+        "refusal amid noise and notices": (
+            [step(module.SET, f"{LOCK_WAIT}{BACKUP_LOCK}\n{USER_NOTICE}", STORAGE_NOTICE)],
+            ALWAYS_NOTHING_DONE,
+        ),
+        "refusal after output": ([step(module.SET, BACKUP_LOCK, "odd")], ALWAYS_INCOMPLETE),
+        "refusal that may be a second check": (
+            [step(module.SNAPSHOT, BACKUP_LOCK)],
+            NOTHING_DONE_IF_UNCHANGED,
+        ),
+        "refusal of a storage": ([step(module.RESIZE, OFFLINE, "", 0)], NOTHING_DONE_IF_UNCHANGED),
+        "pct gave up": ([step(module.SNAPSHOT, "lvcreate: got timeout")], ALWAYS_UNKNOWN),
+        "a command that declares nothing": (
+            [step(module.Command("pct new"), BACKUP_LOCK)],
+            NEVER_NOTHING_DONE,
+        ),
+    },
+)
+def test_the_outcome_of_a_failed_change(steps, expected):
+    assert outcomes(*steps) == expected
+
+
+@pytest.mark.parametrize("stderr", ["odd", "", USER_NOTICE], ids=["odd", "silent", "notice"])
+@pytest.mark.parametrize("name", COMMANDS)
+def test_an_unknown_error_proves_nothing_unless_all_work_would_show(name, stderr):
+    shows_all_work = name in ("SET", "SNAPSHOT", "DELSNAPSHOT", "START")
+    expected = NOTHING_DONE_IF_UNCHANGED if shows_all_work else NEVER_NOTHING_DONE
+    assert outcomes(step(COMMANDS[name], stderr)) == expected
+
+
+def test_a_container_that_has_only_stopped_has_changed():
+    steps = [step(module.SNAPSHOT, "odd")]
+    assert module.outcome_of(steps, container_104(), container_104(runs=False)) == "incomplete"
+
+
+@table(
+    "command, exit_status, stderr, has_failed, error",
+    {
+        "success with a warning": (module.SET, 0, "odd\n", False, ""),
+        "resize with an error": (module.RESIZE, 0, "odd\n", True, "odd"),
+        "resize with a notice": (module.RESIZE, 0, LOCK_WAIT + USER_NOTICE, False, ""),
+        "a notice after the error": (module.SET, 2, f"a\nb\n{USER_NOTICE}", True, "b"),
+        "only a notice": (module.SET, 2, USER_NOTICE, True, USER_NOTICE.strip()),
+        "no output": (module.SET, 2, "", True, ""),
+    },
+)
+def test_whether_and_why_a_step_has_failed(command, exit_status, stderr, has_failed, error):
+    ended = step(command, stderr, exit_status=exit_status)
+    assert (ended.has_failed, ended.error) == (has_failed, error)
+
+
+# Pure functions: the rate limiter
+
+
+# Each request is a time and its Quota: admitted or not, remaining requests, seconds until a reset.
+@table(
+    "requests",
+    {
+        "up to the limit": [(0, (True, 1, 60)), (10, (True, 0, 50)), (20, (False, 0, 40))],
+        "the window slides": [
+            (0, (True, 1, 60)),
+            (40, (True, 0, 20)),
+            (59.5, (False, 0, 0.5)),
+            (60, (True, 0, 40)),
+            (99, (False, 0, 1)),
+        ],
+        "a refused request does not count": [
+            (0, (True, 1, 60)),
+            (0, (True, 0, 60)),
+            (59, (False, 0, 1)),
+            (60, (True, 1, 60)),
+        ],
+    },
+)
+def test_the_quota_of_two_requests_per_minute(requests):
+    limiter = module.RateLimiter()
+    assert [(now, limiter.admit("a", 2, 60, now)) for now, _ in requests] == requests
+
+
+def test_after_the_limit_was_lowered_a_client_is_told_the_first_time_that_works():
+    limiter = module.RateLimiter()
+    for now in (0, 10, 20, 30):
+        limiter.admit("a", 4, 60, now)
+    quotas = [limiter.admit("a", 2, 60, now) for now in (35, 79, 80)]
+    assert quotas == [(False, 0, 45), (False, 0, 1), (True, 0, 10)]
+
+
+def test_a_client_is_dropped_when_its_last_request_has_left_the_window():
+    limiter = module.RateLimiter()
+    for client, now, remembered in [
+        ("a", 0, {"a"}),
+        ("b", 10, {"a", "b"}),
+        ("a", 20, {"a", "b"}),
+        ("c", 69, {"a", "b", "c"}),
+        ("c", 70, {"a", "c"}),
+        ("d", 130, {"d"}),
+    ]:
+        limiter.admit(client, 2, 60, now)
+        assert set(limiter.clients) == remembered
+
+
+def test_a_dropped_client_makes_room_for_another(monkeypatch):
+    monkeypatch.setattr(module, "MAX_CLIENTS", 2)
+    limiter = module.RateLimiter()
+    requests = [("a", 0), ("b", 0), ("c", 30), ("d", 30), ("d", 60)]
+    admitted = [limiter.admit(client, 1, 60, now).is_admitted for client, now in requests]
+    assert admitted == [True, True, True, False, True]
+
+
+def test_a_random_request_is_admitted_if_its_clients_window_has_room():
+    generator = random.Random(6)
+    limiter = module.RateLimiter()
+    admitted = {client: [] for client in "abc"}
+    for now in sorted(generator.choices(range(5000), k=1000)):
+        client = generator.choice("abc")
+        has_room = sum(earlier > now - 60 for earlier in admitted[client]) < 3
+        assert limiter.admit(client, 3, 60, now).is_admitted == has_room
+        if has_room:
+            admitted[client].append(now)
 
 
 # The demo
