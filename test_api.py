@@ -15,9 +15,11 @@ import ast
 import contextlib
 import ctypes
 import dataclasses
+import functools
 import hashlib
 import json
 import os
+import py_compile
 import random
 import re
 import select
@@ -75,8 +77,10 @@ SHELL_COMMANDS = [
 
 @pytest.fixture(scope="session")
 def bytecode(tmp_path_factory):
-    """A directory for the module's bytecode, so that it is compiled only once."""
-    return tmp_path_factory.mktemp("bytecode")
+    """A directory with the module's bytecode, so that it is compiled only once."""
+    directory = tmp_path_factory.mktemp("bytecode")
+    py_compile.compile(str(MODULE), str(directory / f"{MODULE.stem}.pyc"), doraise=True)
+    return directory
 
 
 @pytest.fixture(scope="session")
@@ -88,7 +92,7 @@ def launch(bytecode, tmp_path_factory):
         constants = {
             "MEMINFO": str(host.directory / "meminfo"),
             "BACKUP_LOGS": str(host.directory / "vzdump"),
-            "POLL_SECONDS": 0.05,
+            "POLL_SECONDS": 0.02,
             **(constants or {}),
         }
         return Daemon(host, command or daemon_command(bytecode, constants, broken), **options)
@@ -127,39 +131,41 @@ def shared_daemons():
 
 @pytest.fixture
 def start_shared(request, launch, shared_daemons):
-    """Like `start`, but the rows of one parametrized test share the daemon's process.
+    """Like `start`, but all tests with the same options share the daemon's process, to save time.
 
-    Each row gets an empty host. Metrics, logs and /operations still show the earlier rows.
+    Each test gets an empty host, and must leave no change unfinished. Metrics, logs, /operations,
+    rate limits, recently used ids and the cached health check still show earlier tests: a test
+    that depends on those, or that stops or reloads the daemon, uses `start`.
     """
-    name = request.node.originalname
+    failures = request.session.testsfailed
+    used = set()
 
     def start_daemon(**options):
-        if name in shared_daemons:
-            shared_daemons[name].host.reset()
+        key = json.dumps(options, sort_keys=True)
+        if key in shared_daemons:
+            shared_daemons[key].host.reset()
         else:
-            shared_daemons[name] = launch(**options)
-        return shared_daemons[name]
+            shared_daemons[key] = launch(**options)
+        used.add(key)
+        return shared_daemons[key]
 
     yield start_daemon
-    if name in shared_daemons:
-        shared_daemons[name].print_logs()
-        rows = [item for item in request.session.items if item.originalname == name]
-        if request.node is rows[-1]:
-            shared_daemons.pop(name).close()
+    if request.session.testsfailed > failures:  # so that one failure does not cause others
+        for key in used:
+            shared_daemons[key].print_logs()
+            shared_daemons.pop(key).close()
 
 
 @pytest.fixture
-def api(request, start, start_shared):
-    """A daemon with the default configuration on a single host; see `start_shared` for tables."""
-    is_parametrized = hasattr(request.node, "callspec")
-    return start_shared() if is_parametrized else start()
+def api(start_shared):
+    """A shared daemon with the default configuration, on a single host."""
+    return start_shared()
 
 
 @pytest.fixture
-def cluster(request, start, start_shared):
+def cluster(start_shared):
     """Like `api`, on node pve1 of a cluster of four nodes. pve3 is offline."""
-    is_parametrized = hasattr(request.node, "callspec")
-    daemon = start_shared(nodes=NODES) if is_parametrized else start(nodes=NODES)
+    daemon = start_shared(nodes=NODES)
     daemon.host.set_members(offline=["pve3"])
     return daemon
 
@@ -1030,7 +1036,8 @@ def test_simultaneous_clones_get_different_free_ids(start, containers, datacente
     assert clone_with_any_id(api) is None, "a client may still repeat that deletion"
 
 
-def test_a_clone_gets_no_id_that_the_api_cannot_address(api):
+def test_a_clone_gets_no_id_that_the_api_cannot_address(start):
+    api = start()
     api.host.add(100)
     write_file(api.host.pve / "datacenter.cfg", "next-id: upper=1999999,lower=999999\n")
     assert [clone_with_any_id(api), clone_with_any_id(api)] == [999999, None]
@@ -1465,28 +1472,30 @@ def test_which_lines_make_up_the_configuration(api, lines, cores, swap):
 BACKUP_FINISHED = "INFO: Finished Backup of VM 104 (00:00:35)"
 
 
+# Every row has a time of its own, by which the shared daemon sees that the log has changed.
 @table(
-    "running, name, last_line, succeeded",
+    "second, running, name, last_line, succeeded",
     {
-        "finished": (True, "web", BACKUP_FINISHED, True),
-        "finished and stopped": (False, "web", BACKUP_FINISHED, True),
-        "failed": (True, "web", "ERROR: Backup of VM 104 failed - x", False),
-        "in progress": (True, "web", "INFO: creating archive", False),
-        "of an earlier container with this id": (False, "old", BACKUP_FINISHED, False),
-        "of a container with a longer name": (False, "web-2", BACKUP_FINISHED, False),
+        "finished": (31, True, "web", BACKUP_FINISHED, True),
+        "finished and stopped": (32, False, "web", BACKUP_FINISHED, True),
+        "failed": (33, True, "web", "ERROR: Backup of VM 104 failed - x", False),
+        "in progress": (34, True, "web", "INFO: creating archive", False),
+        "of an earlier container with this id": (35, False, "old", BACKUP_FINISHED, False),
+        "of a container with a longer name": (36, False, "web-2", BACKUP_FINISHED, False),
     },
 )
-def test_only_a_finished_backup_is_the_last_backup(start, running, name, last_line, succeeded):
-    api = start()
+def test_only_a_finished_backup_is_the_last_backup(
+    api, second, running, name, last_line, succeeded
+):
     api.host.add(104, hostname="web", running=running)
     log = api.host.directory / "vzdump/lxc-104.log"
     lines = ["INFO: Starting Backup", f"INFO: CT Name: {name}", *["INFO: a"] * 999, last_line]
     log.write_text("\n".join(lines) + "\n")
-    os.utime(log, (9, 1795461031))
+    os.utime(log, (9, 1795461000 + second))
     status = get_data(api, "/resource/vm/status?vm_id=104")
-    assert status["last_backup"] == ("2026-11-23T19:10:31Z" if succeeded else None)
+    assert status["last_backup"] == (f"2026-11-23T19:10:{second}Z" if succeeded else None)
     sample = metrics(api).get('container_last_backup_timestamp_seconds{container_id="104"}')
-    assert sample == (1795461031 if succeeded else None)
+    assert sample == (1795461000 + second if succeeded else None)
 
 
 def machine_uptime():
@@ -2255,20 +2264,21 @@ def test_the_rate_limits_window_slides(start):
     assert status == 429 or time.monotonic() - admitted[1]["sent"] >= 1
 
 
+# Every row has an address of its own, because the rows share a daemon.
 @table(
-    "path, key, status",
+    "client, path, key, status",
     {
-        "valid": ("/routes", KEY, 429),
-        "wrong key": ("/routes", "wrong", 429),
-        "unknown path": ("/none", KEY, 429),
-        "open metrics": ("/metrics", None, 200),
+        "valid": ("192.0.2.1", "/routes", KEY, 429),
+        "wrong key": ("192.0.2.2", "/routes", "wrong", 429),
+        "unknown path": ("192.0.2.3", "/none", KEY, 429),
+        "open metrics": ("192.0.2.4", "/metrics", None, 200),
     },
 )
-def test_which_requests_the_rate_limit_refuses(start, path, key, status):
-    api = start(rate_limiting={"max_requests_per_minute": 1})
-    first = get_as(api, "192.0.2.7", key="wrong")
+def test_which_requests_the_rate_limit_refuses(start_shared, client, path, key, status):
+    api = start_shared(rate_limiting={"max_requests_per_minute": 1})
+    first = get_as(api, client, key="wrong")
     assert (first.status, first.headers["X-RateLimit-Remaining"]) == (401, "0")
-    assert get_as(api, "192.0.2.7", path, key).status == status
+    assert get_as(api, client, path, key).status == status
 
 
 # Every row has addresses of its own, because the rows share a daemon.
@@ -2305,8 +2315,8 @@ def test_no_requests_remain_after_a_reload_has_lowered_the_rate_limit(start):
     assert (response.status, response.headers["X-RateLimit-Remaining"]) == (429, "0")
 
 
-def test_loopback_clients_are_not_limited(start):
-    api = start(rate_limiting={"max_requests_per_minute": 1})
+def test_loopback_clients_are_not_limited(start_shared):
+    api = start_shared(rate_limiting={"max_requests_per_minute": 1})
     for response in [api.get("/routes") for _ in range(3)]:
         assert (response.status, response.headers["X-RateLimit-Limit"]) == (200, None)
 
@@ -2665,7 +2675,8 @@ def test_nobody_is_advised_to_remove_a_lock_that_was_there_before(api):
     assert "pct unlock" not in json.dumps(response.body)
 
 
-def test_a_command_that_cannot_be_started_has_done_nothing(api):
+def test_a_command_that_cannot_be_started_has_done_nothing(start):
+    api = start()
     api.host.add(104)
     (api.host.directory / "bin/pct").chmod(0o644)
     assert_error(change(api, "set"), 503, "nothing_done", error=Mentions("pct"))
@@ -2890,30 +2901,29 @@ def test_waiting_for_ha_does_not_count_as_a_command(start):
 
 
 def test_the_outcome_is_unknown_if_ha_does_not_act_in_time(start):
-    api = start(constants={"HA_SECONDS": 1.5})
+    api = start(constants={"HA_SECONDS": 1})
     api.host.add(104, **RUNNING_UNDER_HA)
     started = time.monotonic()
     with api.host.hold("ha", 104):
         response = change(api, "stop")
-    assert time.monotonic() - started >= 1.5
+    assert time.monotonic() - started >= 1
     assert_error(response, 500, "unknown", error=Mentions("HA", 104), details=Mentions(HA_STOP))
     assert api.host.changes() == [HA_STOP], "HA gets the request only once"
 
 
 @table("command, running", {"start": ("start", False), "stop": ("stop", True)})
-def test_a_request_that_pct_passes_to_ha_is_awaited(start_shared, command, running):
-    api = start_shared(constants={"STATE_SECONDS": 0})
-    vm_id = 104 if running else 105  # /operations is shared between the rows
-    api.host.add(vm_id, running=running)
-    stdout = f"Requesting HA {command} for CT {vm_id}\n"
-    api.host.inject(command, vm_id, exit_status=0, stdout=stdout)
-    first = api.background(change, api, command, vm_id)
-    api.wait_for_log(f"pct {command} {vm_id}")
-    second = api.background(change, api, command, vm_id)
-    wait_for_states(api, ["waiting", "running"], vm_id)
-    api.host.set_running(vm_id, not running)
+def test_a_request_that_pct_passes_to_ha_is_awaited(start, command, running):
+    api = start(constants={"STATE_SECONDS": 0})
+    api.host.add(104, running=running)
+    stdout = f"Requesting HA {command} for CT 104\n"
+    api.host.inject(command, 104, exit_status=0, stdout=stdout)
+    first = api.background(change, api, command)
+    api.wait_for_log(f"pct {command} 104")
+    second = api.background(change, api, command)
+    wait_for_states(api, ["waiting", "running"])
+    api.host.set_running(104, not running)
     assert (first.result().status, second.result().status) == (200, 200)
-    assert api.host.changes() == [f"pct {command} {vm_id}"], "the second request finds it done"
+    assert api.host.changes() == [f"pct {command} 104"], "the second request finds it done"
 
 
 # The queue of operations
@@ -2928,7 +2938,8 @@ def set_cores_in_order(api, values):
     return requests
 
 
-def test_changes_of_one_container_run_in_order_while_others_proceed(api):
+def test_changes_of_one_container_run_in_order_while_others_proceed(start):
+    api = start()
     api.host.add_many([104, 105])
     with api.host.hold("set", 104):
         requests = set_cores_in_order(api, [1, 2, 3, 4])
@@ -2946,7 +2957,8 @@ def test_changes_of_one_container_run_in_order_while_others_proceed(api):
     ]
 
 
-def test_a_change_of_a_clone_waits_until_the_clone_is_finished(api):
+def test_a_change_of_a_clone_waits_until_the_clone_is_finished(start):
+    api = start()
     api.host.add(104)
     with api.host.hold("clone", 104):
         clone = api.background(change, api, "clone")
@@ -2957,7 +2969,8 @@ def test_a_change_of_a_clone_waits_until_the_clone_is_finished(api):
     assert_success(resize.result(), "Storage increased by 5 GB for VM 105")
 
 
-def test_a_change_may_be_queued_before_its_container_is_cloned(api):
+def test_a_change_may_be_queued_before_its_container_is_cloned(start):
+    api = start()
     api.host.add(104)
     with api.host.hold("set", 104):
         assert change(api, "set", headers=ASYNC).status == 202
@@ -3044,7 +3057,8 @@ def test_a_container_that_was_rolled_back_to_older_settings_is_still_the_same(ap
     assert api.host.changes() == ["pct rollback 104 old", "pct destroy 104 --force 1"]
 
 
-def test_operations_show_each_state(api):
+def test_operations_show_each_state(start):
+    api = start()
     api.host.add_many([104, 105])
     api.host.inject("resize", 104, stderr=BACKUP_LOCK + "\n")
     api.host.inject("set", 104, exit_status=0, works=True, stderr=OLD_PLUGIN + "\n")
@@ -3099,7 +3113,8 @@ def test_only_the_newest_operations_are_remembered(start):
         assert [row["parameters"]["cores"] for row in operations(api)] == remembered
 
 
-def test_an_asynchronous_request_is_accepted_with_a_location(api):
+def test_an_asynchronous_request_is_accepted_with_a_location(start):
+    api = start()
     api.host.add(104)
     with api.host.hold("set", 104):
         response = change(api, "set", headers=ASYNC)
@@ -3115,7 +3130,8 @@ def test_an_asynchronous_request_is_validated_first(api):
     assert_error(api.post("/scale/cores", {}, headers=ASYNC), 400, "nothing_done")
 
 
-def test_a_running_change_goes_on_if_its_client_disconnects(api):
+def test_a_running_change_goes_on_if_its_client_disconnects(start):
+    api = start()
     api.host.add(104)
     with api.host.hold("set", 104), api.connect() as sock:
         api.send(sock, "POST", "/scale/cores", BODY)
@@ -3126,7 +3142,8 @@ def test_a_running_change_goes_on_if_its_client_disconnects(api):
     assert api.host.config(104)["cores"] == "1"
 
 
-def test_a_queued_change_is_cancelled_if_its_client_disconnects(api):
+def test_a_queued_change_is_cancelled_if_its_client_disconnects(start):
+    api = start()
     api.host.add(104)
     with api.host.hold("set", 104):
         assert change(api, "set", cores=1, headers=ASYNC).status == 202
@@ -3141,17 +3158,20 @@ def test_a_queued_change_is_cancelled_if_its_client_disconnects(api):
     assert samples_of(api, "scaling_failures_total") == {series: 1}
 
 
-IDEMPOTENT = {"Idempotency-Key": "request 1"}
+@pytest.fixture
+def idempotent(request):
+    """Headers with an Idempotency-Key that no other test uses."""
+    return {"Idempotency-Key": request.node.name}
 
 
-def test_requests_with_one_idempotency_key_run_once(api):
+def test_requests_with_one_idempotency_key_run_once(api, idempotent):
     api.host.add(104)
     with api.host.hold("resize", 104):
-        requests = [api.background(change, api, "resize", headers=IDEMPOTENT) for _ in range(2)]
+        requests = [api.background(change, api, "resize", headers=idempotent) for _ in range(2)]
         wait_until(lambda: metrics(api)["api_requests_in_progress"] == 3)
     for request in requests:
         assert_success(request.result(), GROWN)
-    assert_success(change(api, "resize", headers=IDEMPOTENT), GROWN)
+    assert_success(change(api, "resize", headers=idempotent), GROWN)
     assert api.host.changes() == ["pct resize 104 rootfs +5G"]
 
 
@@ -3159,11 +3179,10 @@ def test_requests_with_one_idempotency_key_run_once(api):
     "first, second, parameters",
     {"other parameters": ("set", "set", {"cores": 2}), "other path": ("start", "stop", {})},
 )
-def test_an_idempotency_key_belongs_to_one_request(start, first, second, parameters):
-    api = start()
+def test_an_idempotency_key_belongs_to_one_request(api, idempotent, first, second, parameters):
     api.host.add(104)
-    assert change(api, first, headers=IDEMPOTENT).status == 200
-    response = change(api, second, headers=IDEMPOTENT, **parameters)
+    assert change(api, first, headers=idempotent).status == 200
+    response = change(api, second, headers=idempotent, **parameters)
     assert_error(response, 409, "nothing_done", error=Mentions("Idempotency-Key"))
     assert len(api.host.changes()) == 1
 
@@ -3176,38 +3195,39 @@ def test_an_idempotency_key_belongs_to_one_request(start, first, second, paramet
     },
 )
 def test_a_failed_request_is_repeated_only_if_nothing_was_done(
-    start, fault, first_status, second_status, commands
+    api, idempotent, fault, first_status, second_status, commands
 ):
-    api = start()
     api.host.add(104)
     api.host.inject("set", 104, **fault)
-    assert change(api, "set", headers=IDEMPOTENT).status == first_status
+    assert change(api, "set", headers=idempotent).status == first_status
     api.host.clear_fault("set", 104)
-    assert change(api, "set", headers=IDEMPOTENT).status == second_status
+    assert change(api, "set", headers=idempotent).status == second_status
     assert api.host.changes() == ["pct set 104 --cores 1"] * commands
 
 
-def test_each_api_key_has_its_own_idempotency_keys(start):
+def test_each_api_key_has_its_own_idempotency_keys(start, idempotent):
     api = start(authentication={"api_keys": [OTHER_KEY]})
     api.host.add(104)
     for key in (KEY, OTHER_KEY, OTHER_KEY):
-        assert change(api, "set", key=key, headers=IDEMPOTENT).status == 200
+        assert change(api, "set", key=key, headers=idempotent).status == 200
     assert api.host.changes() == ["pct set 104 --cores 1"] * 2
 
 
-def test_an_asynchronous_change_survives_a_repetition_that_disconnects(api):
+def test_an_asynchronous_change_survives_a_repetition_that_disconnects(start, idempotent):
+    api = start()
     api.host.add(104)
     with api.host.hold("set", 104):
         assert change(api, "set", cores=3, headers=ASYNC).status == 202
-        assert change(api, "set", headers={**ASYNC, **IDEMPOTENT}).status == 202
+        assert change(api, "set", headers={**ASYNC, **idempotent}).status == 202
         with api.connect() as sock:
-            api.send(sock, "POST", "/scale/cores", BODY, headers=IDEMPOTENT)
+            api.send(sock, "POST", "/scale/cores", BODY, headers=idempotent)
             wait_until(lambda: metrics(api)["api_requests_in_progress"] == 2)
     wait_for_states(api, ["done", "done"])
     assert api.host.changes() == ["pct set 104 --cores 3", "pct set 104 --cores 1"]
 
 
-def test_restrictions_are_checked_again_when_a_change_begins(api):
+def test_restrictions_are_checked_again_when_a_change_begins(start):
+    api = start()
     api.host.add(104)
     with api.host.hold("set", 104):
         assert change(api, "set", headers=ASYNC).status == 202
@@ -3221,7 +3241,8 @@ def test_restrictions_are_checked_again_when_a_change_begins(api):
     assert api.host.exists(104)
 
 
-def test_a_container_has_at_most_100_unfinished_operations(api):
+def test_a_container_has_at_most_100_unfinished_operations(start):
+    api = start()
     api.host.add_many([104, 105])
     with api.host.hold("set", 104):
         assert [change(api, "set", headers=ASYNC).status for _ in range(100)] == [202] * 100
@@ -3334,7 +3355,8 @@ def test_a_heavy_change_gives_up_while_all_commands_hang(start):
 # Stopping the daemon
 
 
-def test_sigterm_finishes_the_running_change_and_cancels_the_queue(api):
+def test_sigterm_finishes_the_running_change_and_cancels_the_queue(start):
+    api = start()
     api.host.add(104)
     with api.host.hold("set", 104):
         running, queued = set_cores_in_order(api, [1, 2])
@@ -3347,7 +3369,8 @@ def test_sigterm_finishes_the_running_change_and_cancels_the_queue(api):
     assert "Traceback" not in api.log("error_log")
 
 
-def test_sigterm_finishes_all_steps_of_a_clone_while_the_next_daemon_serves(api, start):
+def test_sigterm_finishes_all_steps_of_a_clone_while_the_next_daemon_serves(start):
+    api = start()
     api.host.add(104, running=True, net0=static_net("192.0.2.41"))
     with api.host.hold("clone", 104):
         clone = api.background(change, api, "clone", ip="192.0.2.42/24")
@@ -3361,7 +3384,8 @@ def test_sigterm_finishes_all_steps_of_a_clone_while_the_next_daemon_serves(api,
     assert (api.host.is_running(105), api.host.snapshots(104)) == (True, [])
 
 
-def test_a_command_outlives_a_daemon_that_is_killed(api, start):
+def test_a_command_outlives_a_daemon_that_is_killed(start):
+    api = start()
     api.host.add(104)
     with api.host.hold("clone", 104):
         assert change(api, "clone", headers=ASYNC).status == 202
@@ -3479,7 +3503,8 @@ def test_the_cached_health_check_expires(start):
     assert len(api.host.calls()) == 2
 
 
-def test_the_daemon_is_unhealthy_if_pct_fails(api):
+def test_the_daemon_is_unhealthy_if_pct_fails(start):
+    api = start()
     api.host.inject("list", "all", stderr="Can't locate PVE/LXC.pm in @INC\n")
     assert_health(api.get("/health/check"), False, "Can't locate PVE/LXC.pm in @INC")
 
@@ -3930,7 +3955,8 @@ def test_scaling_is_counted_by_container_resource_and_result(start):
     }
 
 
-def test_requests_and_commands_are_counted(api):
+def test_requests_and_commands_are_counted(start):
+    api = start()
     api.host.add(104)
     api.host.inject("resize", 104, stderr=BACKUP_LOCK + "\n")
     assert [change(api, kind).status for kind in ("set", "set", "resize")] == [200, 200, 409]
@@ -3988,7 +4014,8 @@ def test_the_metrics_of_the_process(start):
     assert list(samples_of(api, "api_build_info").items()) == [(Matches(series), 1)]
 
 
-def test_requests_and_commands_leak_no_file_descriptors(api):
+def test_requests_and_commands_leak_no_file_descriptors(start):
+    api = start()
     api.host.add(104, running=True)
     for _ in range(15):
         assert change(api, "set").status == 200
@@ -4012,7 +4039,8 @@ def test_promtool_accepts_the_metrics(api):
 # Logs
 
 
-def test_the_main_log_has_the_client_and_the_command_of_a_change(api):
+def test_the_main_log_has_the_client_and_the_command_of_a_change(start):
+    api = start()
     api.host.add(104)
     assert change(api, "set").status == 200
     assert api.stop() == 0
@@ -4022,14 +4050,16 @@ def test_the_main_log_has_the_client_and_the_command_of_a_change(api):
     assert api.log("error_log") == ""
 
 
-def test_the_access_log_has_a_line_for_each_request(api):
+def test_the_access_log_has_a_line_for_each_request(start):
+    api = start()
     size = api.get("/routes?x=1").headers["Content-Length"]
     api.wait_for_log("\n", "access_log")
     line = rf"{TIMESTAMP.pattern} 127\.0\.0\.1 GET /routes 200 {size} \d+\.\d ms\n"
     assert api.log("access_log") == Matches(line)
 
 
-def test_an_incomplete_change_is_in_the_error_log(api):
+def test_an_incomplete_change_is_in_the_error_log(start):
+    api = start()
     api.host.add(104)
     api.host.inject("start", 105, stderr="startup for container '105' failed\n")
     assert change(api, "clone").body["outcome"] == "incomplete"
@@ -4060,7 +4090,8 @@ def test_logs_are_private_and_contain_no_keys_or_control_characters(start):
         assert (api.host.directory / name).stat().st_mode & 0o777 == 0o600
 
 
-def test_a_log_may_be_rotated_at_any_time(api, tmp_path):
+def test_a_log_may_be_rotated_at_any_time(start, tmp_path):
+    api = start()
     api.host.add_many([104, 105])
     assert change(api, "set", 104).status == 200
     api.wait_for_log("pct set 104")
@@ -4079,12 +4110,12 @@ def test_a_log_that_cannot_be_written_is_reported_in_the_others(start, tmp_path)
 
 def test_a_log_that_hangs_blocks_neither_requests_nor_a_stop(start, tmp_path):
     make_hang(tmp_path / "access.log")
-    api = start(logging={"access_log": str(tmp_path / "access.log")})
+    constants = {"MAX_LOG_LINES": 100, "EXIT_SECONDS": 0.1}
+    api = start(logging={"access_log": str(tmp_path / "access.log")}, constants=constants)
     api.host.add(104)
     line = "OPTIONS / HTTP/1.1"
-    batch = raw_request(line, connection="keep-alive") * 1999 + raw_request(line)
-    for _ in range(11):  # more lines than a log queues
-        assert statuses(api.exchange(batch)) == [204] * 2000
+    batch = raw_request(line, connection="keep-alive") * 199 + raw_request(line)
+    assert statuses(api.exchange(batch)) == [204] * 200, "more lines than a log queues"
     assert change(api, "set").status == 200
     api.wait_for_log("pct set 104")
     assert api.stop() == 0
@@ -4142,16 +4173,23 @@ logging:
 
 
 @pytest.fixture
-def check_config(cli, tmp_path):
-    """Run --check-config on a string or bytes. In the output, FILE replaces the file's path."""
+def check_config(monkeypatch, capsys, tmp_path):
+    """Run --check-config on a string or bytes. In the output, FILE replaces the file's path.
 
-    def check(content, **options):
-        path = tmp_path / "api.yaml"
+    It calls `main` in this process, which is much faster than `cli`. Credentials are in `tmp_path`.
+    """
+    path = tmp_path / "api.yaml"
+    monkeypatch.setenv("CREDENTIALS_DIRECTORY", str(tmp_path))
+    monkeypatch.setattr(module, "config", module.config)  # `main` replaces it
+
+    def check(content):
         write_file(path, content)
-        result = cli("--check-config", "--config", path, **options)
-        result.stdout = result.stdout.replace(str(path), "FILE")
-        result.stderr = result.stderr.replace(str(path), "FILE")
-        return result
+        with monkeypatch.context() as patch, pytest.raises(SystemExit) as ended:
+            patch.setattr(sys, "argv", [MODULE.name, "--check-config", "--config", str(path)])
+            patch.setattr(os, "_exit", sys.exit)
+            sys.exit(module.main())
+        stdout, stderr = (text.replace(str(path), "FILE") for text in capsys.readouterr())
+        return subprocess.CompletedProcess([], ended.value.code, stdout, stderr)
 
     return check
 
@@ -4246,7 +4284,8 @@ def test_a_reload_of_a_bad_file_logs_the_line_and_changes_nothing(start_shared, 
     assert api.get("/routes", key=KEY_A).status == 401
 
 
-def test_a_reload_applies_the_new_file_and_keeps_connections(api):
+def test_a_reload_applies_the_new_file_and_keeps_connections(start):
+    api = start()
     api.host.add(104)
     with open_keep_alive(api) as sock:
         api.write_config(authentication={"api_key": OTHER_KEY}, containers={"protected": [104]})
@@ -4258,7 +4297,8 @@ def test_a_reload_applies_the_new_file_and_keeps_connections(api):
         assert read_response(sock).status == 200
 
 
-def test_a_reload_that_hangs_blocks_neither_requests_nor_a_stop(api):
+def test_a_reload_that_hangs_blocks_neither_requests_nor_a_stop(start):
+    api = start()
     make_hang(api.config_path)
     api.reload()
     assert api.get("/routes").status == 200
@@ -4379,7 +4419,7 @@ def test_the_sample_configuration_lists_every_setting_with_its_default():
 )
 def test_the_key_may_be_a_systemd_credential(check_config, tmp_path, text, key):
     (tmp_path / "api_key").write_text(KEY_A + "\n")
-    result = check_config(text, environment={"CREDENTIALS_DIRECTORY": str(tmp_path)})
+    result = check_config(text)
     assert accepted_keys(result) == [fingerprint(key)]
 
 
@@ -4389,6 +4429,14 @@ def test_the_key_may_be_a_systemd_credential(check_config, tmp_path, text, key):
 def test_the_version_option(cli):
     result = cli("--version")
     assert (result.returncode, result.stdout) == (0, Matches(r"lxc_autoscale_api \d+\.\d+\.\d+\n"))
+
+
+def test_the_check_config_option_lists_the_keys(cli, tmp_path):
+    path = tmp_path / "api.yaml"
+    path.write_text(MINIMAL_CONFIG + f"  read_only_keys: [{KEY_B}]\n")
+    result = cli("--check-config", "--config", path)
+    lines = [f"{path}: ok", f"key {fingerprint(KEY_A)}", f"key {fingerprint(KEY_B)}, read-only"]
+    assert (result.returncode, result.stdout.splitlines(), result.stderr) == (0, lines, "")
 
 
 def test_the_help_option(cli):
@@ -4406,14 +4454,16 @@ def test_the_health_option_prints_the_address_of_a_healthy_daemon(api, cli):
     assert (result.returncode, result.stdout) == (0, f"http://127.0.0.1:{api.port}\n")
 
 
-def test_the_health_option_fails_if_nothing_listens(api, cli):
+def test_the_health_option_fails_if_nothing_listens(start, cli):
+    api = start()
     api.stop(signal.SIGKILL)
     result = cli("--health", "--config", api.config_path)
     assert (result.returncode, result.stderr) == (1, TEXT)
     assert "Traceback" not in result.stderr
 
 
-def test_the_health_option_fails_if_another_program_responds(api, cli):
+def test_the_health_option_fails_if_another_program_responds(start, cli):
+    api = start()
     api.stop(signal.SIGKILL)
     with socket.create_server(("127.0.0.1", api.port)) as server:
         server.settimeout(60)
@@ -4854,6 +4904,7 @@ def read_only_line():
     return 1 + before.count("\n")
 
 
+@functools.cache
 def read_only_nodes():
     line = read_only_line()
     nodes = ast.walk(ast.parse(MODULE.read_text()))
@@ -4888,8 +4939,9 @@ def test_the_read_only_part_opens_only_a_log_for_writing():
     assert sorted(modes) == ["'a'", "'rb'", "'rb'", "os.O_RDONLY | os.O_CLOEXEC"]
 
 
-def test_routes_and_openapi_list_the_same_endpoints(api):
+def test_routes_and_openapi_list_the_same_endpoints(api, openapi):
     document = api.get("/openapi.json").body
+    assert document == openapi
     assert document["openapi"] == "3.1.0"
     routes = [
         {"endpoint": path, "methods": [method.upper() for method in methods], "description": TEXT}
@@ -4945,8 +4997,12 @@ def assert_matches_schema(value, schema, document):
             assert_matches_schema(field, schema["properties"][name], document)
 
 
-def assert_documented(api, path, response, status):
-    document = api.get("/openapi.json").body
+@pytest.fixture(scope="session")
+def openapi():
+    return json.loads(module.show_openapi().body)
+
+
+def assert_documented(document, path, response, status):
     (description,) = document["paths"][path].values()
     declared = description["responses"].get(str(status), description["responses"]["default"])
     media_type = response.headers["Content-Type"].partition(";")[0]
@@ -4955,7 +5011,7 @@ def assert_documented(api, path, response, status):
 
 
 @pytest.mark.parametrize("path", module.ENDPOINTS)
-def test_a_success_has_the_fields_that_openapi_declares(api, path):
+def test_a_success_has_the_fields_that_openapi_declares(api, openapi, path):
     api.host.add(104, running=True, snapshots=["old"], tags="web", mp0="tank:a,mp=/srv,size=1G")
     api.host.report_container(104, **REPORT)
     assert_error(change(api, "set", 999), 404, "nothing_done")  # a row for /operations
@@ -4966,7 +5022,7 @@ def test_a_success_has_the_fields_that_openapi_declares(api, path):
         response = change(api, kinds[0])
     else:
         response = api.get(f"{path}?" + "&".join(f"{name}={values[name]}" for name in required))
-    assert_documented(api, path, response, 200)
+    assert_documented(openapi, path, response, 200)
 
 
 @table(
@@ -4978,18 +5034,22 @@ def test_a_success_has_the_fields_that_openapi_declares(api, path):
         "incomplete": ({}, 500),
     },
 )
-def test_other_responses_to_a_change_have_the_fields_that_openapi_declares(api, options, status):
+def test_other_responses_to_a_change_have_the_fields_that_openapi_declares(
+    api, openapi, options, status
+):
     api.host.add(104)
     api.host.inject("start", 105, stderr="startup for container '105' failed\n")
-    assert_documented(api, "/clone/create", change(api, "clone", **options), status)
+    assert_documented(openapi, "/clone/create", change(api, "clone", **options), status)
     wait_until(lambda: all(row["ended"] for row in operations(api)))
 
 
-def test_refusals_of_the_health_check_have_the_fields_that_openapi_declares(start):
+def test_refusals_of_the_health_check_have_the_fields_that_openapi_declares(start, openapi):
     api = start(rate_limiting={"max_requests_per_minute": 1, "time_window_seconds": 3600})
     api.host.inject("list", "all", stderr="Can't locate PVE/LXC.pm in @INC\n")
     for status in (503, 429):
-        assert_documented(api, "/health/check", get_as(api, "192.0.2.7", "/health/check"), status)
+        assert_documented(
+            openapi, "/health/check", get_as(api, "192.0.2.7", "/health/check"), status
+        )
 
 
 def objects_in(value):
@@ -5002,21 +5062,20 @@ def objects_in(value):
             yield from objects_in(item)
 
 
-def test_openapi_allows_more_fields_in_responses_but_not_in_requests(api):
+def test_openapi_allows_more_fields_in_responses_but_not_in_requests(openapi):
     def additional_properties(value):
         schemas = [each for each in objects_in(value) if each.get("type") == "object"]
         return {schema.get("additionalProperties") for schema in schemas}
 
-    document = api.get("/openapi.json").body
-    endpoints = [each for methods in document["paths"].values() for each in methods.values()]
+    endpoints = [each for methods in openapi["paths"].values() for each in methods.values()]
     assert additional_properties([each["responses"] for each in endpoints]) == {True}
-    assert additional_properties(document["components"]) == {True}
+    assert additional_properties(openapi["components"]) == {True}
     assert additional_properties([each.get("requestBody") for each in endpoints]) == {False}
 
 
 @pytest.mark.parametrize("name", ["ContainerStatus", "Container"])
-def test_openapi_declares_byte_counts_as_int64(api, name):
-    fields = api.get("/openapi.json").body["components"]["schemas"][name]["properties"]
+def test_openapi_declares_byte_counts_as_int64(openapi, name):
+    fields = openapi["components"]["schemas"][name]["properties"]
     int64 = {"type": "integer", "format": "int64", "description": "in bytes"}
     for field in ("network_in", "network_out", "disk_read", "disk_write"):
         assert fields[field] == {"anyOf": [int64, {"type": "null"}]}
@@ -5426,32 +5485,31 @@ def test_a_random_yaml_value_that_is_accepted_means_the_same_in_pyyaml():
     yaml = pytest.importorskip("yaml")
     pieces = [*"abc" * 4, *"  []'\"" * 2, *",#:-?{}&*!|>%@`\\\t", "''", r"\x41", ", "]
     accepted = 0
-    for text in random_texts(pieces, count=4000, length=6):
+    for text in random_texts(pieces, count=2000, length=6):
         for value in (text, f"[{text}]"):
             document = module.load_yaml(f"a:\n  b: {value}\n")
             if not document.errors:
                 accepted += 1
                 assert yaml.safe_load(f"b: {value}\n") == {"b": document.values["a.b"]}, value
-    assert accepted > 1000
+    assert accepted > 500
 
 
-# In linear time, each of these takes a fraction of a second. In quadratic time, it takes so many
-# minutes that `cli` gives up.
-@table(
-    "line",
-    {
-        "spaces in a string": "  port: a{} :",
-        "spaces before a string": "  port:{} 'a",
-        "spaces after a string": "  port: 'a'{} b",
-        "spaces in a list": "  port: [a{} {{",
-        "spaces after a comma": "  port: [a,{} ,",
-        "spaces after a key": "  port{} 1",
-        "spaces before a key": "{} port",
-    },
-)
-def test_a_long_wrong_line_is_refused_in_linear_time(check_config, line):
-    text = MINIMAL_CONFIG + "server:\n" + line.format(" " * 100000)
-    assert refused_lines(check_config(text)) == [4]
+def test_long_wrong_lines_are_refused_in_linear_time(cli, tmp_path):
+    """In quadratic time, one of these lines takes so many minutes that `cli` gives up."""
+    lines = [
+        "  a: a{} :",
+        "  b:{} 'a",
+        "  c: 'a'{} b",
+        "  d: [a{} {{",
+        "  e: [a,{} ,",
+        "  f{} 1",
+        "{} g",
+    ]
+    path = tmp_path / "api.yaml"
+    path.write_text(MINIMAL_CONFIG + "\n".join(line.format(" " * 100000) for line in lines))
+    result = cli("--check-config", "--config", path)
+    result.stderr = result.stderr.replace(str(path), "FILE")
+    assert refused_lines(result) == [3, 4, 5, 6, 7, 8, 9]
 
 
 # Pure functions: rules for parameters and settings

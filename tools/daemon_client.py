@@ -36,7 +36,7 @@ def free_port():
 def daemon_command(bytecode_directory, constants=None, broken=None):
     """Return the command line, without options, that runs the module with these patches."""
     patches = json.dumps({"constants": constants or {}, "broken": broken or {}})
-    return [sys.executable, "-IS", "-X", f"pycache_prefix={bytecode_directory}", LAUNCHER, patches]
+    return [sys.executable, "-IS", LAUNCHER, bytecode_directory, patches]
 
 
 def read_response(sock, method="GET"):

@@ -1,10 +1,11 @@
 """The commands of a simulated Proxmox VE host: pct, ha-manager, lvs and ssh.
 
-Each command is a script in the host's `bin` directory that calls `main()`. All state is in files
-below the host's directory, which `simulated_host.Host` creates and describes.
+Each command is a script in the host's `bin` directory. All state is in files below the host's
+directory, which `simulated_host.Host` creates and describes.
 
 The tests start these commands hundreds of times, so this module imports as little as possible. Its
-own records use `marshal`, because importing `json` takes longer than running a command.
+own records use `marshal`, because importing `json` takes longer than running a command. For the
+same reason, lvs and ssh are shell scripts, which call `main()` only if a test disturbs them.
 """
 
 import fcntl
@@ -36,8 +37,9 @@ CGROUP_FILES = {
     "io.pressure": "some avg10=0.63 avg60=0.13 avg300=0.02 total=444610\n",
     "ns/init.scope/cgroup.procs": "",
 }
-HA_DELAY_SECONDS = 0.1  # the real HA manager takes 10 to 60 s
+HA_DELAY_SECONDS = 0.05  # the real HA manager takes 10 to 60 s
 MAX_HOLD_SECONDS = 100  # so that a held command ends even if the tests are killed
+END_OF_CALL = "(end of call)"
 
 # Files that both the commands and the Host class use
 
@@ -194,7 +196,7 @@ class CommandError(Exception):
 
 
 def this_node():
-    return os.environ.get("SIMULATED_NODE") or read_file(f"{ROOT}/nodename")
+    return os.environ.get("SIMULATED_NODE") or read_file(f"{ROOT}/nodename").strip()
 
 
 def wait_while_held(command, target):
@@ -213,10 +215,12 @@ def injected_fault(command, target):
 
 
 def log_call():
-    umask = os.umask(0o022)
+    """Append the node, the umask, the environment and argv to `calls`, each ended by NUL."""
+    environment = "\n".join(f"{name}={value}" for name, value in os.environ.items())
     argv = [os.path.basename(sys.argv[0]), *sys.argv[1:]]
+    fields = [this_node(), f"{os.umask(0o022):o}", environment, *argv, END_OF_CALL]
     with open(f"{ROOT}/calls", "ab", buffering=0) as file:
-        file.write(marshal.dumps((argv, this_node(), dict(os.environ), umask)))
+        file.write(os.fsencode("".join(f"{field}\0" for field in fields)))
 
 
 # Proxmox HA
@@ -607,41 +611,63 @@ def end_with(fault):
 
 # lvs and ssh
 
+# The beginning of both scripts, which logs the call like `log_call`. cat appends it in one write.
+LOG_CALL = rf"""#!/bin/sh
+root=${{0%/bin/*}}
+node=$SIMULATED_NODE
+[ "$node" ] || read -r node <"$root/nodename"
+printf '%s\0' "$node" "$(umask)" "PATH=$PATH
+LC_ALL=$LC_ALL" "${{0##*/}}" "$@" '{END_OF_CALL}' >"$root/spare/call.$$"
+cat "$root/spare/call.$$" >>"$root/calls"
+"""
+
+# Print the requested columns of a thin pool, with sizes in bytes.
+LVS = r"""
+[ ! -e "$root/faults/lvs.all" ] || exec "$root/lib/lvs"
+[ "$# $1 $2 $3 $4" = "6 --noheadings --nosuffix --units=b -o" ] ||
+    { echo "not simulated: lvs $*" >&2; exit 3; }
+pool=$root/state/pool.$node.${6%/*}.${6#*/}
+[ -e "$pool" ] || { echo "  Failed to find logical volume \"$6\"" >&2; exit 5; }
+IFS=,
+for column in $5; do
+    while IFS=" " read -r name value; do
+        [ "$name" != "$column" ] || printf '  %s' "$value"
+    done <"$pool"
+done
+echo
+"""
+
+# Run a command line on this machine, in the role of another node. Nothing of the caller's
+# environment reaches the node, and root may have another umask there.
+SSH = r"""
+while [ "$2" != -- ]; do shift; done
+read -r node <"$root/addresses/${1#root@}" || exit 255
+shift 2
+umask 077
+set -- env -i "PATH=$root/bin" "SIMULATED_NODE=$node" "TMPDIR=$root/tmp" sh -c "$*"
+if [ -e "$root/faults/ssh.$node" ] || [ -e "$root/holds/ssh.$node" ]; then
+    exec "$root/lib/ssh" "$node" "$@"
+fi
+exec "$@"
+"""
+SHELL_SCRIPTS = {"lvs": LOG_CALL + LVS, "ssh": LOG_CALL + SSH}
+
 
 def lvs(arguments):
-    """Print the requested columns of a thin pool, with sizes in bytes."""
-    *flags, option, columns, name = arguments
-    fault = injected_fault("lvs", "all")
-    log_call()
-    if fault:
-        return end_with(fault)
-    if option != "-o" or set(flags) != {"--noheadings", "--nosuffix", "--units=b"}:
-        raise CommandError(f"not simulated: lvs {' '.join(arguments)}", 3)
-    pool = read_record(f"{ROOT}/state/pool.{this_node()}.{name.replace('/', '.')}")
-    if not pool:
-        raise CommandError(f'  Failed to find logical volume "{name}"', 5)
-    print("  " + " ".join(pool[column] for column in columns.split(",")))
-    return 0
+    return end_with(injected_fault("lvs", "all"))
 
 
 def ssh(arguments):
-    """Run a command line on this machine, in the role of another node."""
-    index = next(i for i, argument in enumerate(arguments) if argument.startswith("root@"))
-    node = read_record(f"{ROOT}/addresses")[arguments[index].removeprefix("root@")]
-    line = " ".join(arguments[index + 1 :]).removeprefix("-- ")
+    """Hold a connection or let it fail. The arguments are a node and the command to run there."""
+    node, *command, line = arguments
     fault = injected_fault("ssh", node)
-    log_call()
     wait_while_held("ssh", node)
-
-    # Nothing of the caller's environment reaches the node, and root may have another umask there.
-    environment = {"PATH": f"{ROOT}/bin", "SIMULATED_NODE": node, "TMPDIR": f"{ROOT}/tmp"}
-    os.umask(0o077)
     # A fault that `works` is a connection that breaks while pct runs. Reads are not affected.
     if not fault or (fault["works"] and "pct" not in line.split()):
-        os.execve(f"{ROOT}/bin/sh", ["sh", "-c", line], environment)
+        os.execvp(command[0], [*command, line])
     if fault["works"] and not os.fork():
         os.setsid()
-        os.execve(f"{ROOT}/bin/sh", ["sh", "-c", f"({line}) >/dev/null 2>&1"], environment)
+        os.execvp(command[0], [*command, f"({line}) >/dev/null 2>&1"])
     return end_with(fault)
 
 

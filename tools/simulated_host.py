@@ -18,7 +18,6 @@ import fcntl
 import functools
 import itertools
 import json
-import marshal
 import os
 import py_compile
 import shlex
@@ -36,8 +35,8 @@ MIB = 1 << 20
 GIB = 1 << 30
 PYTHON = os.path.realpath(sys.executable)
 
-# The only real programs on the daemon's PATH: those that it runs on another node.
-SYSTEM_COMMANDS = ["sh", "cat", "grep", "mktemp", "rm"]
+# The only real programs on the daemon's PATH: those that it runs on another node, and env for ssh.
+SYSTEM_COMMANDS = ["sh", "cat", "env", "grep", "mktemp", "rm"]
 THIN_POOLS = ["pve/data", "other/more"]
 STORAGE_CFG = """\
 dir: local
@@ -88,7 +87,7 @@ def wait_until(condition, seconds=60):
     while not (value := condition()):
         if time.monotonic() > deadline:
             raise AssertionError(f"the condition was not met within {seconds} s")
-        time.sleep(0.01)
+        time.sleep(0.005)
     return value
 
 
@@ -127,12 +126,12 @@ class Host:
         self.addresses = {node: f"192.0.2.{11 + i}" for i, node in enumerate(nodes)}
         self.serial_numbers = itertools.count(1)
 
-        for name in ("bin", "lib", "locks", "spare", "tmp", "vzdump"):
+        for name in ("addresses", "bin", "lib", "locks", "spare", "tmp"):
             (self.directory / name).mkdir(parents=True)
         (self.directory / "locks/alive").touch()
-        (self.directory / "nodename").write_text(self.name)
-        nodes_by_address = {address: node for node, address in self.addresses.items()}
-        commands.write_record(self.directory / "addresses", nodes_by_address)
+        (self.directory / "nodename").write_text(self.name + "\n")
+        for node, address in self.addresses.items():
+            (self.directory / "addresses" / address).write_text(node + "\n")
         self._install_commands()
         self._create_state()
 
@@ -147,10 +146,13 @@ class Host:
             "sys.exit(main())\n"
         )
         for name in commands.COMMANDS:
-            write_script(self.directory / "bin" / name, script)
+            place = "lib" if name in commands.SHELL_SCRIPTS else "bin"
+            write_script(self.directory / place / name, script)
+        for name, text in commands.SHELL_SCRIPTS.items():
+            write_script(self.directory / "bin" / name, text)
 
     def _create_state(self):
-        for name in ("pve/ha", "cgroup/lxc", "faults", "holds", "state"):
+        for name in ("pve/ha", "cgroup/lxc", "faults", "holds", "state", "vzdump"):
             (self.directory / name).mkdir(parents=True)
         (self.directory / "calls").write_bytes(b"")
         for node in self.nodes or [self.name]:
@@ -170,7 +172,7 @@ class Host:
     def reset(self):
         """Return to the initial state: no containers, no faults, and no calls."""
         self.finish_commands()
-        for name in ("pve", "cgroup", "faults", "holds", "state"):
+        for name in ("pve", "cgroup", "faults", "holds", "state", "vzdump"):
             shutil.rmtree(self.directory / name)
         self._create_state()
 
@@ -324,7 +326,8 @@ class Host:
             "metadata_percent": f"{metadata_percent:.2f}",
             "lv_attr": f"twi-aotz{health}-",
         }
-        commands.write_record(self.directory / "state" / name, columns)
+        lines = [f"{column} {value}\n" for column, value in columns.items()]
+        write_file(self.directory / "state" / name, "".join(lines))
 
     def report_container(self, vm_id, version=9, age=0, **values):
         """Broadcast a container's usage as pvestatd of that Proxmox VE version does."""
@@ -350,9 +353,11 @@ class Host:
     def calls(self, program=None):
         """Return a Call for each simulated command that was started, oldest first."""
         calls = []
-        with open(self.directory / "calls", "rb") as file, contextlib.suppress(EOFError):
-            while True:
-                calls.append(Call(*marshal.load(file)))
+        text = os.fsdecode((self.directory / "calls").read_bytes())
+        for record in text.split(f"\0{commands.END_OF_CALL}\0")[:-1]:
+            node, umask, variables, *argv = record.split("\0")
+            environment = dict(line.split("=", 1) for line in variables.split("\n") if "=" in line)
+            calls.append(Call(argv, node, environment, int(umask, 8)))
         return [call for call in calls if program in (None, call.argv[0])]
 
     def changes(self, node=None):
