@@ -4705,7 +4705,7 @@ def test_the_unit_checks_the_configuration_before_it_signals_a_reload():
     text = (HERE / "lxc_autoscale_api.service").read_text()
     (command,) = re.findall("(?m)^ExecStart=(.*)", text)
     reload = re.findall("(?m)^ExecReload=(.*)", text)
-    assert reload == [f"{command} --check-config", "/bin/kill -HUP $MAINPID"]
+    assert reload == [f"{command} --check-config", "/bin/sh -c 'kill -HUP ${MAINPID}'"]
 
 
 # Real addresses and processes, in a network namespace
