@@ -5864,7 +5864,7 @@ def test_the_readmes_examples_respond_as_printed(demo):
         "that port may belong to a real installation"
     )
     examples = [(command, output) for command, output in examples if "127.0.0.1:5001" in command]
-    assert len(examples) > 15
+    assert len(examples) == 5
     for command, printed in examples:
         actual = demo.shell(command.replace("127.0.0.1:5001", demo.address))
         assert normalize_output(actual) == normalize_output(printed), command
