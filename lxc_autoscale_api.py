@@ -858,8 +858,13 @@ class Change:
         body = error.body(outcome)
         facts = [*map(str, self.steps), *map(str, now.values()), *self.warnings]
         body["details"] = "\n".join(filter(None, [error.details, *facts, *self.advice(now)]))
+        # Otherwise a container with the new id is somebody else's, and a client might delete it.
+        may_have_cloned = any(
+            step.command is CLONE and not re.search(CLONE.refusals, step.error)
+            for step in self.steps
+        )
         for vm_id in self.before.keys() - {self.vm_id}:
-            if not now or now[vm_id].text:  # a clone remains, or may remain
+            if may_have_cloned and (not now or now[vm_id].text):
                 body["data"] = Cloned(vm_id=vm_id, started=bool(now and now[vm_id].runs))
         # Other statuses promise that nothing was done, and 503 would make clients retry.
         return Result(error.status if error.status in (409, 504) else 500, body)
@@ -868,7 +873,7 @@ class Change:
         """Return what an administrator has to do about what this change left behind."""
         commands = []
         for vm_id, ct in now.items():
-            if ct.conf.lock and ct.conf.lock != self.before[vm_id].conf.lock:
+            if ct.conf.lock not in (None, "backup", self.before[vm_id].conf.lock):
                 commands.append(f"pct unlock {vm_id}, then repeat the interrupted command")
             for name in ct.snapshots().keys() - self.before[vm_id].snapshots().keys():
                 if name.startswith(TEMPORARY_SNAPSHOT):
@@ -1137,8 +1142,8 @@ def any_of(*patterns: str) -> str:
     return "|".join(patterns)
 
 
-NO_ERROR = "(?!)"
-ANY_ERROR = ""
+NEVER = "(?!)"  # matches no error
+ALWAYS = ""  # matches every error
 # Proxmox's checks before it touches anything (PVE::API2::LXC, PVE::AbstractConfig).
 NOT_FOUND = r"^(Configuration file|snapshot) '[^']*' does not exist$"
 INVALID = r"\(reserved name\)$|^parameter '\w+' not allowed for linked clones$"
@@ -1169,6 +1174,8 @@ STORAGE_REFUSAL = any_of(
     r"feature for '[^']*' is not available|content type 'rootdir' is not available",
     r"can't resize this image format|btrfs quotas are currently not supported",
 )
+BACKUP_RUNS = r"^CT is locked \(backup\)$"
+ID_IN_USE = r"(CT|VM) \d+ already exists on node"
 NO_WORKER = "start(ing)? worker failed"  # pct could not fork its task (PVE::RESTEnvironment)
 NO_PID = "unable to get PID for CT|pid fd$"  # after a start: the container ran, and has exited
 # pct gave up waiting, or could not write its list of tasks. What it began may go on.
@@ -1180,6 +1187,7 @@ NOISE = any_of(r"trying to acquire (cfs )?lock", "OK$", r"Task finished with \d+
 NOTICE = any_of(
     r"vm \d+ - |explicitly configured lxc\.",  # about the container's configuration
     r"user config - |file \S*storage\.cfg line |parse error in '/etc/pve/datacenter\.cfg'",
+    r"storage does not support (content type|format) '",
     r"Error loading storage plugin |.*an upgrade is recommended",
     r"Compilation failed in require|BEGIN failed--|Use of uninitialized value",  # from Perl
     r"WARNING: |.*No medium found",  # from LVM
@@ -1197,21 +1205,22 @@ class Command(NamedTuple):
 
     name: str
     # A pattern for the errors that prove it, whatever others did to the container meanwhile.
-    refusals: str = NO_ERROR
+    refusals: str = NEVER
     # A pattern for those that prove it if the container's configuration and state are unchanged.
-    refusals_if_unchanged: str = NO_ERROR
+    refusals_if_unchanged: str = NEVER
     hides_failure: bool = False  # it exits 0 even if its task fails
     acts_later: bool = False  # it only files a request
 
 
-SET = Command("pct set", any_of(EARLY_CHECK, NO_PID), ANY_ERROR)
+SET = Command("pct set", any_of(EARLY_CHECK, NO_PID), ALWAYS)
 # This changes the cgroup first and the configuration last, so its work may not show.
 SET_LIVE = Command("pct set", any_of(EARLY_CHECK, NO_PID))
 RESIZE = Command("pct resize", EARLY_CHECK, any_of(STORAGE_REFUSAL, NO_WORKER), hides_failure=True)
-# The next five take the lock or make their checks again after they have done something.
-SNAPSHOT = Command("pct snapshot", refusals_if_unchanged=ANY_ERROR)
-DELSNAPSHOT = Command("pct delsnapshot", refusals_if_unchanged=ANY_ERROR)
-CLONE = Command("pct clone", refusals_if_unchanged=any_of(EARLY_CHECK, STORAGE_REFUSAL))
+# The next five take the lock or make checks again after they have done something. A backup cannot
+# begin in between, because they have locked the container by then.
+SNAPSHOT = Command("pct snapshot", BACKUP_RUNS, ALWAYS)
+DELSNAPSHOT = Command("pct delsnapshot", BACKUP_RUNS, ALWAYS)
+CLONE = Command("pct clone", any_of(BACKUP_RUNS, ID_IN_USE), any_of(EARLY_CHECK, STORAGE_REFUSAL))
 ROLLBACK = Command("pct rollback", refusals_if_unchanged=any_of(EARLY_CHECK, NO_WORKER))
 # After a rollback, the start makes its own checks. If somebody else has started the container by
 # then, it looks unchanged. A lock that was there all the time does prove it.

@@ -1067,6 +1067,25 @@ def test_a_clone_reports_each_warning_once_and_inherited_protection(api):
     assert_success(change(api, "clone"), CLONED, {**STARTED_CLONE, "warnings": warnings})
 
 
+def test_a_container_that_takes_the_clones_id_is_not_called_the_clone(api):
+    api.host.add(104, running=True)
+    with api.host.hold("snapshot", 104):
+        clone = api.background(change, api, "clone")
+        api.host.wait_until_held("snapshot", 104)
+        api.host.add(105, running=True)
+    assert_error(clone.result(), 409, "nothing_done", details=Mentions("105 already exists"))
+
+
+def test_a_clone_that_was_never_attempted_is_not_named(api):
+    api.host.add(104, running=True)
+    api.host.inject("snapshot", 104, stdout="made\n", stderr="odd\n")
+    with api.host.hold("snapshot", 104):
+        clone = api.background(change, api, "clone")
+        api.host.wait_until_held("snapshot", 104)
+        api.host.add(105, running=True)
+    assert_error(clone.result(), 500, "incomplete", details=Mentions("pct snapshot 104"))
+
+
 def test_a_failed_clone_removes_its_temporary_snapshot(api):
     stderr = "clone failed: not enough free space (1 < 2)"
     api.host.add(104, running=True)
@@ -2584,6 +2603,18 @@ def test_the_arguments_of_a_command_do_not_affect_its_outcome(api, description):
     response = change(api, "snapshot", description=description)
     assert_error(response, 503, "nothing_done", error=WRITE_DENIED, details=WRITE_DENIED)
     assert api.host.changes() == [f"pct snapshot 104 new --description {description}"]
+
+
+def test_nobody_is_advised_to_unlock_a_backup(fail_change):
+    response = fail_change("snapshot", True, IN_USE, GETS_LOCKED)
+    assert_error(response, 409, "incomplete", details=Mentions("locked (backup)"))
+    assert "unlock" not in response.body["details"]
+
+
+def test_a_complaint_about_a_content_type_does_not_fail_a_resize(fail_change):
+    notice = "storage does not support content type 'rootdir'"
+    response = fail_change("resize", True, notice, {**EXITS_0, "works": True})
+    assert_success(response, GROWN, {"warnings": [notice]})
 
 
 BAD_PARAMETER = "400 Parameter verification failed.\n"
@@ -5625,9 +5656,10 @@ COMMANDS = {name: each for name, each in vars(module).items() if isinstance(each
         ),
         "refusal after output": ([step(module.SET, BACKUP_LOCK, "odd")], ALWAYS_INCOMPLETE),
         "refusal that may be a second check": (
-            [step(module.SNAPSHOT, BACKUP_LOCK)],
+            [step(module.SNAPSHOT, FILE_LOCK)],
             NOTHING_DONE_IF_UNCHANGED,
         ),
+        "a backup before a snapshot": ([step(module.SNAPSHOT, BACKUP_LOCK)], ALWAYS_NOTHING_DONE),
         "refusal of a storage": ([step(module.RESIZE, OFFLINE, "", 0)], NOTHING_DONE_IF_UNCHANGED),
         "pct gave up": ([step(module.SNAPSHOT, "lvcreate: got timeout")], ALWAYS_UNKNOWN),
         "a command that declares nothing": (
