@@ -477,8 +477,8 @@ def find_full_pool(change: Change, needs: dict[str, int]) -> str | None:
 
     Only these can fill up unnoticed: other storages refuse what does not fit.
     """
-    for storage, options in storages_of_type("lvmthin").items():
-        if storage in needs:
+    for (kind, storage), options in storages().items():
+        if kind == "lvmthin" and storage in needs:
             pool = f"{options.get('vgname')}/{options.get('thinpool')}"
             free = fetch_free_bytes(change.node, pool)
             if free is None:
@@ -515,7 +515,7 @@ def warn_of_inherited_settings(change: Change, clone_id: int) -> None:
         change.warn(f"VM {clone_id} is protected like its source, so it cannot be deleted")
     # pct refuses to clone a bind mount in mp0, mp1, …, but copies one in a raw line.
     for key, value in conf.raw_lines:
-        source = re.match(r"/(?!(dev|proc|sys)\b)\S*", value)
+        source = re.match(r"/(?!(dev|proc|sys)[/\s])\S*", value)
         if key == "lxc.mount.entry" and source:
             change.warn(f"VM {clone_id} shares {source[0]} on the host with its source ({key})")
 
@@ -622,10 +622,8 @@ def shut_down_container(change: Change, vm_id: int, timeout: int = 60) -> None:
 def reboot_container(change: Change, vm_id: int, timeout: int = 60) -> None:
     """Reboot a container, with a hard stop if it is still running after the timeout."""
     change.ct.refuse_if_locked(harmless="mounted")  # pct would stop it, and then fail to start it
-    ha = ha_state(vm_id)
-    is_stopping = ha and (ha.wanted == "stopped" or ha.state == "request_stop" or ha.has_request)
-    if change.ct.runs and is_stopping:
-        raise ApiError(409, f"Proxmox HA has been told to stop or move VM {vm_id}")
+    if change.ct.runs:
+        refuse_if_ha_stops_it(vm_id, ha_state(vm_id))
     step = change.pct(REBOOT, timeout=timeout)
     wait_until(change, vm_id, True, step)
 
@@ -727,6 +725,7 @@ def stopped_by_ha(change: Change, snapshot_name: str) -> Iterator[None]:
     if not ha or not (change.ct.runs or "started" in (ha.wanted, ha.state)):
         yield
         return
+    refuse_if_ha_stops_it(vm_id, ha)
     refuse_impossible_rollback(change.ct, snapshot_name)
     try:
         set_power_through_ha(change, vm_id, runs=False)
@@ -740,14 +739,25 @@ def stopped_by_ha(change: Change, snapshot_name: str) -> Iterator[None]:
                 change.repairs.remove(restart)
 
 
+def refuse_if_ha_stops_it(vm_id: int, ha: HAState | None) -> None:
+    """Refuse a change that ends by starting a container which HA has been told to stop."""
+    if ha and (ha.wanted == "stopped" or ha.state == "request_stop" or ha.has_request):
+        raise ApiError(409, f"Proxmox HA is about to stop or move VM {vm_id}; retry afterwards")
+
+
 def refuse_impossible_rollback(ct: Container, name: str) -> None:
     """Make the checks that pct makes before it stops a container (PVE::AbstractConfig)."""
     ct.refuse_if_locked()
     snapshots = ct.snapshots()
     if state := snapshots[name].values.get("snapstate"):
         raise ApiError(409, f"Snapshot '{name}' is incomplete (snapstate {state})")
-    zfs = storages_of_type("zfspool")
-    volumes = {disk.volume for disk in snapshots[name].disks.values() if disk.storage in zfs}
+    volumes = set()  # on ZFS
+    for (kind, storage), options in storages().items():
+        used = {disk.volume for disk in snapshots[name].disks.values() if disk.storage == storage}
+        if used and options.get("disable", "0") != "0":
+            raise ApiError(409, f"Storage '{storage}' is disabled")
+        if kind == "zfspool":
+            volumes |= used
     for other_name, other in snapshots.items():
         is_newer = other.values.get("parent") == name
         if is_newer and volumes & {disk.volume for disk in other.disks.values()}:
@@ -935,7 +945,8 @@ def carry_out(operation: Operation) -> Result:
     route, vm_id = operation.route, operation.vm_id
     try:
         # It may wait for an hour, in which another container may get the same id.
-        meant = None if operations.is_created_ahead(operation) else find(vm_id).mac_addresses()
+        creators = operations.creators_of(operation)
+        macs_when_queued = set() if creators else find(vm_id).mac_addresses()
         operations.wait_for_turn(operation)
         route.check(**operation.parameters)  # the configuration may have been reloaded
         node = find(vm_id).node
@@ -945,10 +956,16 @@ def carry_out(operation: Operation) -> Result:
         if "new_vm_id" in route.parameters and not operation.clone_id:
             operations.reserve_id(operation, free_ids())
         before = fetch_containers(node, operation.vm_ids)
-        found = before[vm_id].mac_addresses()
-        if meant is not None and found != meant and not found & meant:
-            reason = "has other MAC addresses than when this request was queued"
-            raise ApiError(409, f"VM {vm_id} {reason}, so it is probably another container")
+        macs_now = before[vm_id].mac_addresses()
+        if creators:
+            is_same = not all(creator.did_nothing for creator in creators)
+        else:
+            is_same = macs_now == macs_when_queued or bool(macs_now & macs_when_queued)
+        if not is_same:
+            reason = (
+                "that clone was never created" if creators else "it has other MAC addresses now"
+            )
+            raise ApiError(409, f"VM {vm_id} is not the container this was queued for: {reason}")
     except ApiError as error:
         return failure(error, NOTHING_DONE)
     change = Change(vm_id, before, partial(operations.set_busy, operation))
@@ -1011,10 +1028,10 @@ class OperationQueue:
         finally:  # otherwise its container would be blocked for good
             self.end(operation, result)
 
-    def is_created_ahead(self, operation: Operation) -> bool:
-        """Return whether an earlier operation is to create this one's container, as a clone."""
+    def creators_of(self, operation: Operation) -> list[Operation]:
+        """Return the earlier operations that are to create this one's container, as a clone."""
         with self.lock:
-            return any(other.clone_id == operation.vm_id for other in operation.ahead)
+            return [other for other in operation.ahead if other.clone_id == operation.vm_id]
 
     def wait_for_turn(self, operation: Operation) -> None:
         with self.lock:
@@ -2371,11 +2388,8 @@ def memory_of(node: Node) -> int | None:
     return (counter(read_text(MEMINFO), "MemTotal:") or 0) * 1024
 
 
-@in_time
-def storages_of_type(kind: str) -> dict[str, dict[str, str]]:
-    """Return the options of each storage of a type, such as lvmthin, by its id."""
-    sections = parse_section_file(read_pve("storage.cfg")).items()
-    return {storage: options for (its_kind, storage), options in sections if its_kind == kind}
+def storages() -> dict[tuple[str, str], dict[str, str]]:
+    return parse_section_file(read_pve("storage.cfg"))
 
 
 @in_time

@@ -973,7 +973,7 @@ def test_an_inherited_gateway_outside_the_clones_subnet_is_a_warning(
         "a directory, then a device": ([": /srv/db var/db", ": /dev/fuse dev/fuse"], ["/srv/db"]),
         "two directories": ([" = /srv/a a", "=/srv/b b"], ["/srv/a", "/srv/b"]),
         "names that begin like the kernel's": (
-            [": /development a", ": /system b"], ["/development", "/system"]
+            [": /dev-data a", ": /system b"], ["/dev-data", "/system"]
         ),
         "the kernel's file systems": (
             [": /dev/dri dev/dri", ": /proc/sys a", ": /sys b", ": tmpfs tmp"], []
@@ -2792,6 +2792,9 @@ def test_a_state_that_ha_has_reached_needs_no_command(api):
         "reboot after HA was told to stop it": (
             {"ha": ("stopped", "started"), "running": True}, "reboot", 409, "HA"
         ),
+        "rollback after HA was told to stop it": (
+            {"ha": ("stopped", "started")}, "rollback", 409, "HA"
+        ),
         "reboot while HA is stopping it": (
             {"ha": ("started", "request_stop"), "running": True}, "reboot", 409, "HA"
         ),
@@ -2846,6 +2849,13 @@ def add_with_two_snapshots(host, storage, *lines):
 def test_ha_does_not_stop_a_container_for_an_impossible_rollback(api, storage, lines, error):
     add_with_two_snapshots(api.host, storage, *lines)
     assert_error(change(api, "rollback"), 409, "nothing_done", error=error)
+    assert (api.host.changes(), api.host.is_running(104)) == ([], True)
+
+
+def test_ha_does_not_stop_a_container_for_a_rollback_on_a_disabled_storage(api):
+    add_with_two_snapshots(api.host, "nas")
+    write_file(api.host.pve / "storage.cfg", "nfs: nas\n\tdisable\n")
+    assert_error(change(api, "rollback"), 409, "nothing_done", error=Mentions("nas", "disabled"))
     assert (api.host.changes(), api.host.is_running(104)) == ([], True)
 
 
@@ -3043,6 +3053,19 @@ def replace_while_queued(api, kind, old, new):
         request = queue_change(api, kind)
         api.host.add(104, snapshots=["old"], running=True, **new)
     return request.result()
+
+
+def test_a_change_queued_behind_a_refused_clone_spares_the_container_that_got_the_id(start):
+    api = start()
+    api.host.add(104)
+    with api.host.hold("set", 104):
+        assert change(api, "set", headers=ASYNC).status == 202
+        assert change(api, "clone", headers=ASYNC).status == 202
+        deletion = api.background(change, api, "destroy", 105)
+        wait_for_states(api, ["waiting", "waiting"], 105)
+        api.host.add(105, running=True)
+    assert_error(deletion.result(), 409, "nothing_done", error=Mentions(105, "clone"))
+    assert (api.host.changes(), api.host.is_running(105)) == (["pct set 104 --cores 1"], True)
 
 
 FIRST_NIC = "name=eth0,hwaddr=02:00:00:00:00:0A"
