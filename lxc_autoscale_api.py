@@ -225,9 +225,9 @@ class Endpoint(NamedTuple):
     parameters: dict[str, bool]  # names, and whether each is required
     summary: str
     # The rest is for endpoints that change a container.
-    success: str  # the message of a success; it may name parameters
+    success: str  # the message of a success; it may name required parameters
     check: Callable[..., None] = check_change  # called on arrival, and again when its turn comes
-    scales: str = ""  # the resource that it scales, for /metrics; such changes are quick
+    scales: str = ""  # the resource that it scales, for /metrics; it gets the short timeout
     is_heavy: bool = False  # heavy changes share three quarters of proxmox.max_commands
     needs_quorum: bool = True
 
@@ -235,14 +235,16 @@ class Endpoint(NamedTuple):
 ENDPOINTS: dict[str, Endpoint] = {}
 
 
-def endpoint(method: str, path: str, success: str = "", **options: Any) -> Callable[[T], T]:
+def endpoint(
+    method: Literal["GET", "POST", "DELETE"], path: str, success: str = "", **options: Any
+) -> Callable[[T], T]:
     """Register a function for a path. Its parameters are the request's, its docstring is shown."""
 
     def register(function: Any) -> Any:
         known = inspect.signature(function).parameters.items()
         names = {name: value.default is value.empty for name, value in known if name != "change"}
-        # A misspelt name must fail now, and not after a container has been changed.
-        success.format(**names)
+        # A wrong placeholder must fail now, and not after a container has been changed.
+        success.format(**{name: 0 for name in names if names[name] or name == "new_vm_id"})
         summary = function.__doc__.partition("\n")[0]
         new = Endpoint(method, path, function, names, summary, success, **options)
         ENDPOINTS[path] = new
@@ -388,7 +390,9 @@ def check_clone(
         raise ApiError(400, "Invalid new_vm_id: must differ from vm_id")
     if gateway and (ip == "dhcp" or (":" in ip) != (":" in gateway)):
         raise ApiError(400, "Invalid gateway: it requires a static ip of the same IP version")
-    if vm_id in config.containers.protected or vm_id not in config.containers.clone_only:
+    rules = config.containers
+    is_exempt = vm_id in rules.clone_only and vm_id not in rules.protected
+    if not is_exempt:
         check_change(vm_id)
     if new_vm_id:
         check_change(new_vm_id)
@@ -902,12 +906,14 @@ class Operation:
     Only the queue changes an operation, under its lock.
     """
 
-    def __init__(self, route: Endpoint, parameters: JSON, client: str, key: str) -> None:
+    def __init__(
+        self, route: Endpoint, parameters: JSON, client: str, idempotency_key: str
+    ) -> None:
         self.id = os.urandom(8).hex()
         self.route = route
         self.parameters = parameters  # as they were sent
         self.client = client  # its address, and the fingerprint of its API key
-        self.key = key  # the Idempotency-Key, if any
+        self.idempotency_key = idempotency_key  # empty if there is none
         self.vm_id: int = parameters["vm_id"]
         self.clone_id: int | None = parameters.get("new_vm_id")  # given, or reserved later
         self.is_async = False  # it begins even if no client waits for it
@@ -996,8 +1002,10 @@ class OperationQueue:
             return new
 
     def find_repeated(self, new: Operation) -> Operation | None:
+        if not new.idempotency_key:
+            return None
         for other in reversed(self.by_id.values()):
-            if new.key and other.key == new.key and not other.did_nothing:
+            if other.idempotency_key == new.idempotency_key and not other.did_nothing:
                 if (other.route, other.parameters) != (new.route, new.parameters):
                     raise ApiError(409, f"This Idempotency-Key was already used for: {other}")
                 return other
@@ -1083,7 +1091,7 @@ class OperationQueue:
     def reserve_id(self, operation: Operation, candidates: Iterable[int]) -> None:
         """Give a clone the first id that no other operation is using."""
         with self.lock:
-            # That includes one just deleted: a client repeats a deletion if it lost the response.
+            # A just-deleted id is not reused: a client repeats a deletion if it lost the response.
             recently = time.monotonic() - ID_REUSE_SECONDS
             used: set[int] = set()
             for other in self.by_id.values():
@@ -1916,7 +1924,7 @@ class Section(NamedTuple):
     raw_lines: list[tuple[str, str]]  # the `lxc.…` lines, whose keys may repeat
     lock: str | None
     cores: int | None  # None means no limit
-    cpulimit: float | None
+    cpulimit: float  # 0 means no limit
     memory: int
     swap: int
     tags: list[str]
@@ -1975,7 +1983,7 @@ def parse_section(text: str) -> Section:
         raw_lines=raw_lines,
         lock=values.get("lock"),
         cores=to_int(values.get("cores")) or None,
-        cpulimit=float(limit) or None if re.fullmatch(r"\d{1,9}(\.\d*)?", limit) else None,
+        cpulimit=float(limit) if re.fullmatch(r"\d{1,9}(\.\d*)?", limit) else 0,
         memory=(to_int(values.get("memory")) or 512) * MIB,
         swap=(to_int(values.get("swap")) or 0) * MIB,
         tags=re.findall(r"[^,;\s]+", values.get("tags", "")),
@@ -2037,7 +2045,11 @@ def parse_counters(text: str | None) -> dict[str, int]:
 
 
 class Usage(NamedTuple):
-    """What a container uses, in bytes and seconds. None means unknown."""
+    """What a container uses, in bytes and seconds. None means unknown.
+
+    `read_cgroup` and `parse_container_report` fill it in. A field is shown in responses through
+    ContainerStatus and `status_of`, and as a metric through USAGE_METRICS.
+    """
 
     uptime: int | None = None
     cpus: float | None = None  # that it may use
@@ -2189,9 +2201,10 @@ class Container:
         return isinstance(other, Container) and (self.text, self.runs) == (other.text, other.runs)
 
     def __str__(self) -> str:
-        state = "is running" if self.runs else "is stopped" if self.text else "does not exist"
+        if not self.text:
+            return f"VM {self.vm_id} does not exist"
         lock = f" and locked ({self.conf.lock})" if self.conf.lock else ""
-        return f"VM {self.vm_id} {state}{lock}"
+        return f"VM {self.vm_id} is {'running' if self.runs else 'stopped'}{lock}"
 
     def refuse_if_locked(self, harmless: str | None = None) -> None:
         if self.conf.lock and self.conf.lock != harmless:
@@ -3030,8 +3043,8 @@ def authenticate(request: Request) -> str:
     return fingerprint(given)
 
 
-def dispatch(request: Request, key: str) -> Response:
-    """Call a read endpoint, or queue a change. `key` is the fingerprint of the client's key."""
+def dispatch(request: Request, key_id: str) -> Response:
+    """Call a read endpoint, or queue a change. `key_id` is the fingerprint of the client's key."""
     route = ENDPOINTS.get(request.path)
     if not route:
         path = redact(request.path)[:200]
@@ -3043,17 +3056,17 @@ def dispatch(request: Request, key: str) -> Response:
             return Response(204, b"", allow)
         raise ApiError(405, f"Method not allowed; use {route.method} for this path", headers=allow)
     parameters = validate(route, sent_parameters(route, request))
-    if route.method != "GET":
-        return submit_change(route, parameters, request, key)
+    if route.method in CHANGE_METHODS:
+        return submit_change(route, parameters, request, key_id)
     result: Success[Any] | Response = route.call(**parameters)
     return result.response() if isinstance(result, Success) else result
 
 
-def submit_change(route: Endpoint, parameters: JSON, request: Request, key: str) -> Response:
-    client = f"{request.client} with key {key}" if key else request.client
+def submit_change(route: Endpoint, parameters: JSON, request: Request, key_id: str) -> Response:
+    client = f"{request.client} with key {key_id}" if key_id else request.client
     idempotency_key = request.headers.get("idempotency-key", "")
     if idempotency_key:  # each API key has its own
-        idempotency_key = f"{key} {idempotency_key}"
+        idempotency_key = f"{key_id} {idempotency_key}"
     is_async = "respond-async" in request.headers.get("prefer", "").lower()
     operation = Operation(route, parameters, client, idempotency_key)
     operation = operations.submit(operation, request.has_disconnected, is_async)

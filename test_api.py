@@ -612,9 +612,9 @@ def test_a_stopped_container_whose_task_will_not_start_it_is_already_stopped(api
     assert api.host.changes() == []
 
 
-@table("placeholder", {"misspelt": "core", "not a parameter of the request": "change"})
+@table("placeholder", {"misspelt": "core", "not a parameter": "change", "optional": "units"})
 def test_a_wrong_name_in_a_success_message_fails_at_registration(monkeypatch, placeholder):
-    def set_cores(change, vm_id, cores):
+    def set_cores(change, vm_id, cores, units=0):
         """Set the cores."""
 
     monkeypatch.setattr(module, "ENDPOINTS", {})
@@ -5247,8 +5247,8 @@ def test_a_section_is_parsed_into_settings_with_their_types():
             {"cores": "4"},
         ),
         "decimal comma": ("cpulimit: 0,5", "cpulimit", 0.5),
-        "cpulimit 0": ("cpulimit: 0.0", "cpulimit", None),
-        "cpulimit that is not finite": ("cpulimit: inf", "cpulimit", None),
+        "cpulimit 0": ("cpulimit: 0.0", "cpulimit", 0),
+        "cpulimit that is not finite": ("cpulimit: inf", "cpulimit", 0),
         "repeated raw lines": (
             "lxc.a.b: c 1:2\nlxc.a.b = d=e\nlxc.cap.drop:",
             "raw_lines",
