@@ -3124,8 +3124,11 @@ def string(pattern: str, max_length: int, description: str) -> Rule:
     def parse(value: object) -> str | None:
         if not isinstance(value, str) or len(value) > max_length:
             return None
-        has_surrogate = re.search("[\ud800-\udfff]", value)  # JSON allows it, UTF-8 does not
-        return value if re.fullmatch(pattern, value) and not has_surrogate else None
+        try:
+            value.encode()
+        except UnicodeEncodeError:  # JSON allows a lone surrogate
+            return None
+        return value if re.fullmatch(pattern, value) else None
 
     schema = {"type": "string", "pattern": f"^{pattern}$", "maxLength": max_length}
     return Rule(description, schema, parse)
@@ -4303,7 +4306,13 @@ def load_yaml(text: str) -> Document:
 
 # Logs
 
-UNSAFE = re.compile("[\x00-\x1f\x7f-\x9f\u2028-\u202e\u2066-\u2069\ud800-\udfff]")
+# Control characters, and Unicode's line separators and direction marks, could forge a log line.
+UNSAFE = (*range(0x20), *range(0x7F, 0xA0), *range(0x2028, 0x202F), *range(0x2066, 0x206A))
+LOG_ESCAPES = {code: ascii(chr(code))[1:-1] for code in UNSAFE}
+
+
+def escape_for_log(line: str) -> str:
+    return line if line.isprintable() else line.translate(LOG_ESCAPES)
 
 
 def redact(text: str) -> str:
@@ -4335,14 +4344,13 @@ class LogFile(logging.Handler):
     def write_forever(self) -> None:
         batch: list[str] = []
         while True:  # the first round only checks that the file can be opened
-            escaped = (UNSAFE.sub(lambda bad: ascii(bad[0])[1:-1], line) for line in batch)
-            text = "".join(f"{line}\n" for line in escaped)
+            text = "".join(f"{escape_for_log(line)}\n" for line in batch)
             path = self.path()
             # Under systemd, these are sockets, which cannot be opened.
             place = {"/dev/stderr": 2, "/dev/stdout": 1}.get(path, path)
             try:
-                with open(place, "a", encoding="utf-8", closefd=place == path) as file:
-                    file.write(redact(text))
+                with open(place, "ab", closefd=place == path) as file:
+                    file.write(redact(text).encode("utf-8", "backslashreplace"))
                 self.works = True
             except OSError as error:
                 if self.works:

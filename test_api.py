@@ -4990,7 +4990,7 @@ def test_the_read_only_part_opens_only_a_log_for_writing():
         for node in read_only_nodes()
         if isinstance(node, ast.Call) and ast.unparse(node.func) in ("open", "os.open")
     ]
-    assert sorted(modes) == ["'a'", "'rb'", "'rb'", "os.O_RDONLY | os.O_CLOEXEC"]
+    assert sorted(modes) == ["'ab'", "'rb'", "'rb'", "os.O_RDONLY | os.O_CLOEXEC"]
 
 
 def test_routes_and_openapi_list_the_same_endpoints(api, openapi):
