@@ -962,20 +962,21 @@ def carry_out(operation: Operation) -> Result:
         if "new_vm_id" in route.parameters and not operation.clone_id:
             operations.reserve_id(operation, free_ids())
         before = fetch_containers(node, operation.vm_ids)
-        macs_now = before[vm_id].mac_addresses()
-        if creators:
-            is_same = not all(creator.did_nothing for creator in creators)
-        else:
-            is_same = macs_now == macs_when_queued or bool(macs_now & macs_when_queued)
-        if not is_same:
-            reason = (
-                "that clone was never created" if creators else "it has other MAC addresses now"
-            )
-            raise ApiError(409, f"VM {vm_id} is not the container this was queued for: {reason}")
+        refuse_if_replaced(before[vm_id], macs_when_queued, creators)
     except ApiError as error:
         return failure(error, NOTHING_DONE)
     change = Change(vm_id, before, partial(operations.set_busy, operation))
     return change.apply(route.call, operation.arguments)
+
+
+def refuse_if_replaced(ct: Container, macs: set[str], creators: list[Operation]) -> None:
+    """Refuse unless it is the clone that its creators made, or still has one of these MACs."""
+    if creators:
+        if all(creator.did_nothing for creator in creators):
+            raise ApiError(409, f"VM {ct.vm_id} is not the clone that this request was queued for")
+    elif ct.mac_addresses() != macs and not ct.mac_addresses() & macs:
+        reason = "its MAC addresses changed while this request was queued"
+        raise ApiError(409, f"VM {ct.vm_id} seems to have been replaced: {reason}")
 
 
 class OperationQueue:
