@@ -22,6 +22,7 @@ import os
 import py_compile
 import random
 import re
+import resource
 import select
 import shlex
 import shutil
@@ -953,6 +954,7 @@ def test_the_address_of_a_clone_that_is_still_starting_is_in_use(api, address, d
         "IPv6 inside": ("gw6=fd00::1", {"ip": "fd00::5/64"}, []),
         "IPv6 outside": ("gw6=fd00::1", {"ip": "fd01::5/64"}, [Mentions("fd00::1", "fd01::5/64")]),
         "IPv6 link-local": ("gw6=fe80::1", {"ip": "fd00::5/64"}, []),
+        "not an address": ("gw=router", {"ip": "192.0.2.5/24"}, [Mentions("router")]),
         "given by the client": (
             "gw=192.0.2.1", {"ip": "198.51.100.20/32", "gateway": "192.0.2.1"}, []
         ),
@@ -4056,10 +4058,11 @@ def test_a_duration_is_counted_in_its_buckets(start, name, labels):
 def test_the_metrics_of_the_process(start):
     started = time.time()
     api = start()
+    resource.prlimit(api.process.pid, resource.RLIMIT_NOFILE, (200, 250))
     samples = samples_of(api, "process_")
     assert started <= samples.pop("process_start_time_seconds") <= time.time()
     assert 0 < samples.pop("process_cpu_seconds_total") < 60
-    assert 0 < samples.pop("process_open_fds") < samples.pop("process_max_fds")
+    assert 0 < samples.pop("process_open_fds") < samples.pop("process_max_fds") == 200
     resident = samples.pop("process_resident_memory_bytes")
     assert 5 * MIB < resident < samples.pop("process_virtual_memory_bytes")
     assert samples == {}
