@@ -952,7 +952,9 @@ def carry_out(operation: Operation) -> Result:
     try:
         # It may wait for an hour, in which another container may get the same id.
         creators = operations.creators_of(operation)
-        macs_when_queued = set() if creators else find(vm_id).mac_addresses()
+        macs_when_queued = None
+        with suppress(NoSuchContainer):  # that is reported when its turn has come
+            macs_when_queued = find(vm_id).mac_addresses()
         operations.wait_for_turn(operation)
         route.check(**operation.parameters)  # the configuration may have been reloaded
         node = find(vm_id).node
@@ -969,11 +971,13 @@ def carry_out(operation: Operation) -> Result:
     return change.apply(route.call, operation.arguments)
 
 
-def refuse_if_replaced(ct: Container, macs: set[str], creators: list[Operation]) -> None:
+def refuse_if_replaced(ct: Container, macs: set[str] | None, creators: list[Operation]) -> None:
     """Refuse unless it is the clone that its creators made, or still has one of these MACs."""
     if creators:
         if all(creator.did_nothing for creator in creators):
             raise ApiError(409, f"VM {ct.vm_id} is not the clone that this request was queued for")
+    elif macs is None:
+        raise ApiError(409, f"VM {ct.vm_id} did not exist yet when this request was queued")
     elif ct.mac_addresses() != macs and not ct.mac_addresses() & macs:
         reason = "its MAC addresses changed while this request was queued"
         raise ApiError(409, f"VM {ct.vm_id} seems to have been replaced: {reason}")
@@ -2315,9 +2319,14 @@ def read_pve(name: str) -> str:
     return text or ""
 
 
+class NoSuchContainer(ApiError):
+    def __init__(self, message: str) -> None:
+        super().__init__(404, message)
+
+
 @in_time
 def find(vm_id: int) -> Container:
-    """Return a container with its configuration; raise 404 if it does not exist."""
+    """Return a container with its configuration, or raise NoSuchContainer."""
     for _ in attempts(2):
         nodes = managed_nodes()
         for node in nodes:
@@ -2326,12 +2335,12 @@ def find(vm_id: int) -> Container:
                 return Container(vm_id, node, text)
         guest = guests().get(vm_id)
         if not guest:
-            raise ApiError(404, f"VM {vm_id} does not exist")
+            raise NoSuchContainer(f"VM {vm_id} does not exist")
         if guest.kind == "qemu":
-            raise ApiError(404, f"{vm_id} is a virtual machine, not a container")
+            raise NoSuchContainer(f"{vm_id} is a virtual machine, not a container")
         if guest.node not in [node.name for node in nodes]:
             where = f"on node '{guest.node}', which this daemon does not manage"
-            raise ApiError(404, f"VM {vm_id} is {where}")
+            raise NoSuchContainer(f"VM {vm_id} is {where}")
     raise ApiError(503, f"VM {vm_id} is migrating to another node; retry later")
 
 

@@ -3029,8 +3029,8 @@ def test_a_change_may_be_queued_before_its_container_is_cloned(start):
 
 
 def queue_change(api, kind):
-    """Request a change, and return its Future when the daemon has read the container's file."""
-    path = api.host.config_path(104)
+    """Request a change, and return its Future when the daemon has looked for the container."""
+    path = api.host.config_path(104) if api.host.exists(104) else api.host.pve / ".vmlist"
     content = path.read_bytes()
     make_hang(path)
     request = api.background(change, api, kind)
@@ -3068,6 +3068,25 @@ def test_a_change_queued_behind_a_refused_clone_spares_the_container_that_got_th
         api.host.add(105, running=True)
     assert_error(deletion.result(), 409, "nothing_done", error=Mentions(105, "clone"))
     assert (api.host.changes(), api.host.is_running(105)) == (["pct set 104 --cores 1"], True)
+
+
+def test_the_operation_of_a_missing_container_has_begun_and_ended(start):
+    api = start()
+    assert_error(change(api, "destroy"), 404, "nothing_done")
+    (row,) = operations(api)
+    assert (row["status"], row["began"], row["ended"]) == (404, TIMESTAMP, TIMESTAMP)
+
+
+def test_a_queued_deletion_spares_a_container_that_was_created_after_it(start):
+    api = start(proxmox={"max_commands": 1})
+    api.host.add(106)
+    with api.host.hold("snapshot", 106):
+        assert change(api, "snapshot", 106, headers=ASYNC).status == 202
+        api.host.wait_until_held("snapshot", 106)
+        deletion = queue_change(api, "destroy")
+        api.host.add(104, net0=None)
+    assert_error(deletion.result(), 409, "nothing_done", error=Mentions(104, "queued"))
+    assert api.host.exists(104)
 
 
 FIRST_NIC = "name=eth0,hwaddr=02:00:00:00:00:0A"
