@@ -36,7 +36,6 @@ import logging
 import math
 import os
 import re
-import resource
 import select
 import shlex
 import shutil
@@ -2822,7 +2821,7 @@ def render_own_metrics() -> str:
         Metric.QUEUED_CHANGES: sum(not operation.began for operation in unfinished),
         Metric.CPU_SECONDS: time.process_time(),
         Metric.OPEN_FDS: len(os.listdir("/proc/self/fd")) - 1,  # without that of the listing
-        Metric.MAX_FDS: resource.getrlimit(resource.RLIMIT_NOFILE)[0],
+        Metric.MAX_FDS: os.sysconf("SC_OPEN_MAX"),
         Metric.VIRTUAL_MEMORY: virtual_bytes,
         Metric.RESIDENT_MEMORY: resident_pages * os.sysconf("SC_PAGE_SIZE"),
         Metric.START_TIME: STARTED,
