@@ -871,7 +871,7 @@ class Change:
         body = error.body(outcome)
         facts = [*map(str, self.steps), *map(str, now.values()), *self.warnings]
         body["details"] = "\n".join(filter(None, [error.details, *facts, *self.advice(now)]))
-        # Otherwise a container with the new id is somebody else's, and a client might delete it.
+        # Unless our clone got past its checks, a container with the new id is somebody else's.
         may_have_cloned = any(
             step.command is CLONE and not re.search(CLONE.refusals, step.error)
             for step in self.steps
@@ -958,8 +958,8 @@ def carry_out(operation: Operation) -> Result:
         route.check(**operation.parameters)  # the configuration may have been reloaded
         node = find(vm_id).node
         if not cluster().is_quorate and (route.needs_quorum or ha_state(vm_id)):
-            exception = "only containers that HA does not manage can be stopped"
-            raise ApiError(503, f"The cluster has no quorum; {exception}")
+            still_possible = "only containers that HA does not manage can be stopped"
+            raise ApiError(503, f"The cluster has no quorum; {still_possible}")
         if "new_vm_id" in route.parameters and not operation.clone_id:
             operations.reserve_id(operation, free_ids())
         before = fetch_containers(node, operation.vm_ids)
@@ -971,7 +971,7 @@ def carry_out(operation: Operation) -> Result:
 
 
 def refuse_if_replaced(ct: Container, macs: set[str] | None, creators: list[Operation]) -> None:
-    """Refuse unless it is the clone that its creators made, or still has one of these MACs."""
+    """Raise 409 if the id now belongs to another container than the request was meant for."""
     if creators:
         if all(creator.did_nothing for creator in creators):
             raise ApiError(409, f"VM {ct.vm_id} is not the clone that this request was queued for")
@@ -1230,12 +1230,12 @@ NOT_GROWN = any_of("Failed to update the container's filesystem", "Nothing to do
 
 
 class Command(NamedTuple):
-    """A command, and how it can fail. By default, no error proves that it did nothing."""
+    """A command, and how it can fail. Refusals are regular expressions; by default it has none."""
 
     name: str
-    # A pattern for the errors that prove it, whatever others did to the container meanwhile.
+    # Errors that prove that it did nothing, whatever others did to the container meanwhile.
     refusals: str = NEVER
-    # A pattern for those that prove it if the container's configuration and state are unchanged.
+    # Errors that prove the same only if the container's configuration and state are unchanged.
     refusals_if_unchanged: str = NEVER
     hides_failure: bool = False  # it exits 0 even if its task fails
     acts_later: bool = False  # it only files a request
@@ -1252,12 +1252,12 @@ DELSNAPSHOT = Command("pct delsnapshot", BACKUP_RUNS, ALWAYS)
 CLONE = Command("pct clone", any_of(BACKUP_RUNS, ID_IN_USE), any_of(EARLY_CHECK, STORAGE_REFUSAL))
 ROLLBACK = Command("pct rollback", refusals_if_unchanged=any_of(EARLY_CHECK, NO_WORKER))
 # After a rollback, the start makes its own checks. If somebody else has started the container by
-# then, it looks unchanged. A lock that was there all the time does prove it.
+# then, it looks unchanged. A lock that was there before proves a refusal.
 ROLLBACK_AND_START = Command(
     "pct rollback", refusals_if_unchanged=any_of(CANNOT_ROLL_BACK, "^CT is locked")
 )
 DESTROY = Command("pct destroy", EARLY_CHECK)
-START = Command("pct start", EARLY_CHECK, f"^(?!.*({NO_PID}))")
+START = Command("pct start", EARLY_CHECK, f"^(?!.*({NO_PID}))")  # every error except NO_PID
 STOP = Command("pct stop", any_of(EARLY_CHECK, NO_WORKER))
 SHUTDOWN = Command("pct shutdown", any_of(EARLY_CHECK, NO_WORKER))
 REBOOT = Command("pct reboot", any_of(EARLY_CHECK, NO_WORKER))
