@@ -19,7 +19,6 @@ import functools
 import hashlib
 import json
 import os
-import py_compile
 import random
 import re
 import resource
@@ -46,7 +45,8 @@ import pytest
 
 import lxc_autoscale_api as module
 import network_namespace
-from daemon_client import KEY, Daemon, daemon_command, free_port, read_response
+from daemon_client import KEY, Daemon, free_port, read_response, spawn_command
+from fork_server import ForkServer
 from simulated_commands import CGROUP_FILES, write_file
 from simulated_host import (
     GIB,
@@ -61,6 +61,7 @@ from simulated_host import (
 
 HERE = Path(__file__).resolve().parent
 MODULE = HERE / "lxc_autoscale_api.py"
+PATCHED_DAEMON = [sys.executable, "-BIS", HERE / "tools/patched_daemon.py"]
 READ_KEY = "read-key-0123456789abcdef"
 OTHER_KEY = "other-key-0123456789abcdef"
 NODES = ("pve1", "pve2", "pve3", "pve4")
@@ -77,15 +78,13 @@ SHELL_COMMANDS = [
 
 
 @pytest.fixture(scope="session")
-def bytecode(tmp_path_factory):
-    """A directory with the module's bytecode, so that it is compiled only once."""
-    directory = tmp_path_factory.mktemp("bytecode")
-    py_compile.compile(str(MODULE), str(directory / f"{MODULE.stem}.pyc"), doraise=True)
-    return directory
+def fork_server():
+    with contextlib.closing(ForkServer()) as server:
+        yield server
 
 
 @pytest.fixture(scope="session")
-def launch(bytecode, tmp_path_factory):
+def launch(fork_server, tmp_path_factory):
     """Start a daemon that the caller must close. Tests use `start` or `start_shared`."""
 
     def launch_daemon(nodes=(), host=None, constants=None, broken=None, command=None, **options):
@@ -96,7 +95,12 @@ def launch(bytecode, tmp_path_factory):
             "POLL_SECONDS": 0.02,
             **(constants or {}),
         }
-        return Daemon(host, command or daemon_command(bytecode, constants, broken), **options)
+        patches = {"constants": constants, "broken": broken or {}}
+        if "network" in options:  # the fork server is not in that namespace
+            command = [*options["network"].prefix, *PATCHED_DAEMON, json.dumps(patches)]
+        if command:
+            return Daemon(host, functools.partial(spawn_command, command), **options)
+        return Daemon(host, functools.partial(fork_server.spawn, patches), **options)
 
     return launch_daemon
 
@@ -172,12 +176,16 @@ def cluster(start_shared):
 
 
 @pytest.fixture(scope="session")
-def cli(bytecode):
+def cli(fork_server, tmp_path_factory):
     """Run the module with command-line options until it exits."""
 
     def run_module(*options, constants=None, broken=None, environment=None):
+        patches = {"constants": constants or {}, "broken": broken or {}}
         environment = {"PATH": "/none", "CREDENTIALS_DIRECTORY": "/none", **(environment or {})}
-        return run([*daemon_command(bytecode, constants, broken), *options], env=environment)
+        directory = tmp_path_factory.mktemp("cli")
+        exit_status = fork_server.spawn(patches, options, environment, directory).wait(60)
+        stdout, stderr = ((directory / name).read_text() for name in ("stdout", "stderr"))
+        return subprocess.CompletedProcess(options, exit_status, stdout, stderr)
 
     return run_module
 
@@ -4076,7 +4084,7 @@ def test_a_duration_is_counted_in_its_buckets(start, name, labels):
 
 def test_the_metrics_of_the_process(start):
     started = time.time()
-    api = start()
+    api = start(command=[sys.executable, "-IS", MODULE])  # a fork has the fork server's start time
     resource.prlimit(api.process.pid, resource.RLIMIT_NOFILE, (200, 250))
     samples = samples_of(api, "process_")
     assert started <= samples.pop("process_start_time_seconds") <= time.time()
@@ -4739,7 +4747,7 @@ def test_the_watchdog_starves_if_no_connection_is_accepted(start, systemd):
     },
 )
 @pytest.mark.usefixtures("certificate")
-def test_at_boot_the_certificate_may_appear_late(bytecode, tmp_path, setup, exit_status):
+def test_at_boot_the_certificate_may_appear_late(tmp_path, setup, exit_status):
     """The certificate is in /etc/pve, and the key is the service's credential."""
     if run(["unshare", "-rm", "mount", "-t", "tmpfs", "none", "/run"]).returncode:
         pytest.skip("needs mount namespaces")
@@ -4758,7 +4766,7 @@ def test_at_boot_the_certificate_may_appear_late(bytecode, tmp_path, setup, exit
         unset CREDENTIALS_DIRECTORY
         PATH=/none "$@" --check-config --config api.yaml >&2 && echo 0 || echo $?
     """
-    command = ["unshare", "-rm", "sh", "-c", script, "sh", *daemon_command(bytecode)]
+    command = ["unshare", "-rm", "sh", "-c", script, "sh", sys.executable, "-IS", MODULE]
     result = run(command, cwd=tmp_path)
     assert result.stdout == f"{exit_status}\n", result.stderr
     assert "Traceback" not in result.stderr

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import argparse
 import contextlib
+import functools
 import http.server
 import multiprocessing
 import os
@@ -21,7 +22,7 @@ import time
 from pathlib import Path
 from statistics import median
 
-from daemon_client import KEY, Daemon
+from daemon_client import KEY, Daemon, spawn_command
 from simulated_host import Host
 
 MODULE = Path(__file__).resolve().parent.parent / "lxc_autoscale_api.py"
@@ -110,7 +111,8 @@ def main() -> None:
         multiprocessing.get_context("fork").Process(target=bare.serve_forever, daemon=True).start()
         host = Host(stack.enter_context(tempfile.TemporaryDirectory()))
         # The same options and environment as in the systemd unit.
-        daemon = Daemon(host, [sys.executable, "-I", arguments.module], {"MALLOC_ARENA_MAX": "1"})
+        spawn = functools.partial(spawn_command, [sys.executable, "-I", arguments.module])
+        daemon = Daemon(host, spawn, {"MALLOC_ARENA_MAX": "1"})
         stack.callback(daemon.close)
         measure(daemon, bare.server_port, arguments.rounds, arguments.seconds)
 

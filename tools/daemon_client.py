@@ -8,7 +8,6 @@ import secrets
 import signal
 import socket
 import subprocess
-import sys
 from collections import namedtuple
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -17,7 +16,6 @@ from simulated_commands import read_file, write_file
 from simulated_host import wait_until
 
 KEY = "test-key-0123456789abcdef"
-LAUNCHER = Path(__file__).resolve().with_name("patched_daemon.py")
 TIMEOUT_SECONDS = 60
 
 # `body` is the decoded value if the response is JSON, and otherwise a string.
@@ -33,10 +31,10 @@ def free_port():
             return port
 
 
-def daemon_command(bytecode_directory, constants=None, broken=None):
-    """Return the command line, without options, that runs the module with these patches."""
-    patches = json.dumps({"constants": constants or {}, "broken": broken or {}})
-    return [sys.executable, "-IS", LAUNCHER, bytecode_directory, patches]
+def spawn_command(command, options, environment, directory):
+    """Start a daemon that appends its output to `stdout` and `stderr` in a directory."""
+    with open(directory / "stdout", "a") as stdout, open(directory / "stderr", "a") as stderr:
+        return subprocess.Popen([*command, *options], env=environment, stdout=stdout, stderr=stderr)
 
 
 def read_response(sock, method="GET"):
@@ -124,24 +122,23 @@ class Client:
 
 
 class Daemon(Client):
-    """A running daemon. `sections` are merged into its configuration file."""
+    """A running daemon. `sections` are merged into its configuration file.
 
-    def __init__(self, host, command, environment=None, network=None, port=None, **sections):
+    `spawn` is `spawn_command` or `ForkServer.spawn`, with its first argument bound.
+    """
+
+    def __init__(self, host, spawn, environment=None, network=None, port=None, **sections):
         super().__init__(port or free_port(), network=network)
         self.host = host
         self.config_path = host.directory / "api.yaml"
         self.write_config(**sections)
         self.threads = ThreadPoolExecutor(64)
-        prefix = network.prefix if network else []
         environment = {
             "PATH": str(host.directory / "bin"),
             "CREDENTIALS_DIRECTORY": str(host.directory / "no-credentials"),
             **(environment or {}),
         }
-        with open(host.directory / "stderr", "a") as stderr:
-            self.process = subprocess.Popen(
-                [*prefix, *command, "--config", self.config_path], env=environment, stderr=stderr
-            )
+        self.process = spawn(["--config", self.config_path], environment, host.directory)
         try:
             wait_until(lambda: self.process.poll() is not None or self.is_listening())
             if self.process.poll() is not None:

@@ -1,17 +1,20 @@
 """Run the daemon with some constants changed or some functions broken.
 
-Usage: patched_daemon.py DIRECTORY PATCHES [OPTION ...]
+Usage: patched_daemon.py PATCHES [OPTION ...]
 
-DIRECTORY contains the module or its bytecode.
 PATCHES is a JSON object such as {"constants": {"MAX_QUEUE": 3}, "broken": {"dispatch": "raise"}}.
 A name that the module does not have is an error, so a renamed limit cannot disable a test.
 """
 
 import functools
-import importlib
 import json
 import sys
 import threading
+from pathlib import Path
+
+sys.path.append(str(Path(__file__).resolve().parent.parent))
+
+import lxc_autoscale_api as module
 
 
 def raise_error(*args, **kwargs):
@@ -22,10 +25,7 @@ def hang(*args, **kwargs):
     threading.Event().wait()
 
 
-def main():
-    sys.path.append(sys.argv.pop(1))
-    module = importlib.import_module("lxc_autoscale_api")
-    patches = json.loads(sys.argv.pop(1))
+def run(patches, options):
     for name, value in patches["constants"].items():
         if not name.isupper() or not hasattr(module, name):
             return f"cannot patch {name}: the module has no such constant"
@@ -36,9 +36,9 @@ def main():
         setattr(module, name, {"raise": raise_error, "hang": hang}[behaviour])
     # By default, http.server takes half a second to notice a stop.
     module.Server.serve_forever = functools.partialmethod(module.Server.serve_forever, 0.02)
-    sys.argv[0] = module.__file__
+    sys.argv = [module.__file__, *options]
     return module.main()
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    sys.exit(run(json.loads(sys.argv[1]), sys.argv[2:]))
