@@ -112,6 +112,7 @@ REQUEST_SECONDS = 10  # for a request to arrive, and for the TLS handshake
 KEEP_ALIVE_SECONDS = 130  # between two requests; common proxies keep a connection for 120 s
 RESPONSE_SECONDS = 30  # for the client to receive a response
 POLL_SECONDS = 1  # between two checks of a container, of HA, or of a waiting client
+TICK_SECONDS = 0.5  # between two checks for overdue connections and for a stop
 EXIT_SECONDS = 5  # for the last responses and log lines to be written when the daemon stops
 
 MIB = 1 << 20
@@ -3825,11 +3826,11 @@ class Server(ThreadingHTTPServer):
         super().shutdown_request(request)
 
     def service_actions(self) -> None:
-        """Twice a second, feed systemd's watchdog and interrupt connections that are overdue."""
+        """Once per tick, feed systemd's watchdog and interrupt connections that are overdue."""
         now = time.monotonic()
         if now < self.next_check:
             return
-        self.next_check = now + 0.5
+        self.next_check = now + TICK_SECONDS
         if "WATCHDOG_USEC" in os.environ:
             notify("WATCHDOG=1")
         for connection in list(connections):
@@ -4452,7 +4453,8 @@ def serve(path: str) -> int:
         )
         return 1
     logs = main_log, access_log, error_log, journal
-    for task in (server.serve_forever, renew_certificate, *(file.write_forever for file in logs)):
+    in_background(server.serve_forever, TICK_SECONDS)
+    for task in (renew_certificate, *(file.write_forever for file in logs)):
         in_background(task)
     log.info("lxc_autoscale_api %s is listening on %s, port %d", VERSION, *address)
     log_config_warnings()
@@ -4461,7 +4463,7 @@ def serve(path: str) -> int:
     while number == signal.SIGHUP:
         with suppress(Empty):
             # A signal just before this call is noticed only when it returns: a short timeout.
-            number = signals.get(timeout=1)
+            number = signals.get(timeout=TICK_SECONDS)
             if number == signal.SIGHUP:
                 in_background(reload, path)  # a stop must not wait for the file
 

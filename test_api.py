@@ -93,6 +93,7 @@ def launch(fork_server, tmp_path_factory):
             "MEMINFO": str(host.directory / "meminfo"),
             "BACKUP_LOGS": str(host.directory / "vzdump"),
             "POLL_SECONDS": 0.02,
+            "TICK_SECONDS": 0.02,
             **(constants or {}),
         }
         patches = {"constants": constants, "broken": broken or {}}
@@ -4687,10 +4688,10 @@ class ServiceManager:
 
     def next_state(self):
         """Return the next message that is not for the watchdog."""
-        for _ in range(100):
-            if (message := self.receive()) != "WATCHDOG=1":
-                return message
-        raise AssertionError("the daemon only feeds the watchdog")
+        deadline = time.monotonic() + 60
+        while (message := self.receive()) == "WATCHDOG=1":
+            assert time.monotonic() < deadline, "the daemon only feeds the watchdog"
+        return message
 
 
 @pytest.fixture
@@ -4733,8 +4734,8 @@ def test_the_watchdog_starves_if_no_connection_is_accepted(start, systemd):
     start(environment=systemd.environment, broken={"counted_as": "hang"})
     assert systemd.next_state() == "READY=1"
     with pytest.raises(socket.timeout):
-        for _ in range(10):
-            systemd.receive(seconds=1.5)
+        for _ in range(500):
+            systemd.receive(seconds=0.5)
 
 
 @needs("unshare", "mount")

@@ -6,7 +6,6 @@ PATCHES is a JSON object such as {"constants": {"MAX_QUEUE": 3}, "broken": {"dis
 A name that the module does not have is an error, so a renamed limit cannot disable a test.
 """
 
-import functools
 import json
 import sys
 import threading
@@ -34,8 +33,6 @@ def run(patches, options):
         if not callable(getattr(module, name, None)):
             return f"cannot patch {name}: the module has no such function"
         setattr(module, name, {"raise": raise_error, "hang": hang}[behaviour])
-    # By default, http.server takes half a second to notice a stop.
-    module.Server.serve_forever = functools.partialmethod(module.Server.serve_forever, 0.02)
     sys.argv = [module.__file__, *options]
     return module.main()
 
