@@ -6,9 +6,10 @@
 The simulated host, its commands and the HTTP client are in tools/. Pure functions, such as the
 parsers, are called directly.
 
-Every test starts with an empty host. Most use container 104, and 105 for its clone. Successful
-responses and command lines are compared as a whole. Errors and warnings are checked for the facts
-that they must contain, because their wording is not part of the API.
+Every test starts with an empty host and, except for the rows of one table, with a new daemon.
+Most use container 104, and 105 for its clone. Successful responses and command lines are compared
+as a whole. Errors and warnings are checked for the facts that they must contain, because their
+wording is not part of the API.
 """
 
 import ast
@@ -128,7 +129,8 @@ def start(launch):
 
 
 @pytest.fixture(scope="session")
-def shared_daemons():
+def shared_daemons(fork_server):
+    """The daemons of `start_shared`, by test function and options. They end before the server."""
     daemons = {}
     yield daemons
     for daemon in daemons.values():
@@ -137,34 +139,36 @@ def shared_daemons():
 
 @pytest.fixture
 def start_shared(request, launch, shared_daemons):
-    """Like `start`, but all tests with the same options share the daemon's process, to save time.
+    """Like `start`, but the rows of one table share the daemon's process, to save time.
 
-    Each test gets an empty host, and must leave no change unfinished. Metrics, logs, /operations,
-    rate limits, recently used ids and the cached health check still show earlier tests: a test
+    Each row gets an empty host, and must leave no change unfinished. Metrics, logs, /operations,
+    rate limits, recently used ids and the cached health check still show earlier rows: a table
     that depends on those, or that stops or reloads the daemon, uses `start`.
     """
-    failures = request.session.testsfailed
-    used = set()
+    for function, options in list(shared_daemons):
+        if function is not request.function:
+            shared_daemons.pop((function, options)).close()
 
     def start_daemon(**options):
-        key = json.dumps(options, sort_keys=True)
+        key = request.function, json.dumps(options, sort_keys=True)
         if key in shared_daemons:
             shared_daemons[key].host.reset()
         else:
             shared_daemons[key] = launch(**options)
-        used.add(key)
         return shared_daemons[key]
 
+    failures = request.session.testsfailed
     yield start_daemon
     if request.session.testsfailed > failures:  # so that one failure does not cause others
-        for key in used:
-            shared_daemons[key].print_logs()
-            shared_daemons.pop(key).close()
+        while shared_daemons:
+            _, daemon = shared_daemons.popitem()
+            daemon.print_logs()
+            daemon.close()
 
 
 @pytest.fixture
 def api(start_shared):
-    """A shared daemon with the default configuration, on a single host."""
+    """A daemon with the default configuration, on a single host."""
     return start_shared()
 
 
