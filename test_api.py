@@ -62,7 +62,6 @@ from simulated_host import (
 
 HERE = Path(__file__).resolve().parent
 MODULE = HERE / "lxc_autoscale_api.py"
-PATCHED_DAEMON = [sys.executable, "-BIS", HERE / "tools/patched_daemon.py"]
 READ_KEY = "read-key-0123456789abcdef"
 OTHER_KEY = "other-key-0123456789abcdef"
 NODES = ("pve1", "pve2", "pve3", "pve4")
@@ -97,12 +96,12 @@ def launch(fork_server, tmp_path_factory):
             "TICK_SECONDS": 0.02,
             **(constants or {}),
         }
-        patches = {"constants": constants, "broken": broken or {}}
-        if "network" in options:  # the fork server is not in that namespace
-            command = [*options["network"].prefix, *PATCHED_DAEMON, json.dumps(patches)]
         if command:
-            return Daemon(host, functools.partial(spawn_command, command), **options)
-        return Daemon(host, functools.partial(fork_server.spawn, patches), **options)
+            spawn = functools.partial(spawn_command, command)
+        else:
+            patches = {"constants": constants, "broken": broken or {}}
+            spawn = functools.partial(fork_server.spawn, patches, network=options.get("network"))
+        return Daemon(host, spawn, **options)
 
     return launch_daemon
 
@@ -111,8 +110,9 @@ def launch(fork_server, tmp_path_factory):
 def start(launch):
     """Start a daemon on a new host. pytest shows its logs if the test fails.
 
-    Options: `nodes` of a cluster, `constants` of the module, an existing `host`, and sections of
-    the configuration file, such as `server={"max_connections": 3}`.
+    Options: `nodes` of a cluster, an existing `host`, a `network` namespace, the `environment`,
+    `constants` of the module, `broken` functions, a `command` to run instead of a patched daemon,
+    and sections of the configuration file, such as `server={"max_connections": 3}`.
     """
     daemons = []
 

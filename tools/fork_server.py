@@ -14,6 +14,7 @@ import subprocess
 import sys
 import threading
 
+import network_namespace
 import patched_daemon
 from simulated_host import wait_until
 
@@ -34,9 +35,10 @@ class ForkServer:
             print(json.dumps([action, argument]), file=self.helper.stdin, flush=True)
             return json.loads(self.helper.stdout.readline())
 
-    def spawn(self, patches, options, environment, directory):
+    def spawn(self, patches, options, environment, directory, network=None):
         """Start a daemon that appends its output to `stdout` and `stderr` in a directory."""
-        arguments = [patches, list(map(str, options)), environment, str(directory)]
+        namespace_pid = network.helper.pid if network else None
+        arguments = [patches, list(map(str, options)), environment, str(directory), namespace_pid]
         return ForkedProcess(self, self.request("spawn", arguments))
 
     def close(self):
@@ -68,12 +70,14 @@ class ForkedProcess:
         self.send_signal(signal.SIGTERM)
 
 
-def become_daemon(patches, options, environment, directory):
+def become_daemon(patches, options, environment, directory, namespace_pid):
     with open(os.devnull) as stdin:
         os.dup2(stdin.fileno(), 0)
     for descriptor, name in ((1, "stdout"), (2, "stderr")):
         with open(f"{directory}/{name}", "a") as file:
             os.dup2(file.fileno(), descriptor)
+    if namespace_pid:
+        network_namespace.enter(namespace_pid)
     os.environ.clear()
     os.environ.update(environment)
     sys.exit(patched_daemon.run(patches, options))

@@ -4,6 +4,7 @@ A helper process, this file, keeps the namespace alive. It creates sockets there
 the test, so a test stays an ordinary function in the pytest process.
 """
 
+import ctypes
 import shutil
 import socket
 import subprocess
@@ -46,6 +47,15 @@ class NetworkNamespace:
     def close(self):
         self.channel.close()
         self.helper.wait()
+
+
+def enter(pid):
+    """Move this process, which must have only one thread, into the namespace of a helper."""
+    libc = ctypes.CDLL(None, use_errno=True)  # os.setns is new in Python 3.12
+    for kind in ("user", "net"):
+        with open(f"/proc/{pid}/ns/{kind}") as namespace:
+            if libc.setns(namespace.fileno(), 0):
+                raise OSError(ctypes.get_errno(), f"cannot enter the {kind} namespace")
 
 
 def serve_sockets():

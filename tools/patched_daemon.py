@@ -1,12 +1,5 @@
-"""Run the daemon with some constants changed or some functions broken.
+"""Run the daemon with some constants changed or some functions broken; see fork_server.py."""
 
-Usage: patched_daemon.py PATCHES [OPTION ...]
-
-PATCHES is a JSON object such as {"constants": {"MAX_QUEUE": 3}, "broken": {"dispatch": "raise"}}.
-A name that the module does not have is an error, so a renamed limit cannot disable a test.
-"""
-
-import json
 import sys
 import threading
 from pathlib import Path
@@ -25,6 +18,11 @@ def hang(*args, **kwargs):
 
 
 def run(patches, options):
+    """Run the module with command-line options, and return the argument for `sys.exit`.
+
+    `patches` is like {"constants": {"MAX_QUEUE": 3}, "broken": {"dispatch": "raise"}}. A name that
+    the module does not have is an error, so a renamed limit cannot disable a test.
+    """
     for name, value in patches["constants"].items():
         if not name.isupper() or not hasattr(module, name):
             return f"cannot patch {name}: the module has no such constant"
@@ -35,7 +33,3 @@ def run(patches, options):
         setattr(module, name, {"raise": raise_error, "hang": hang}[behaviour])
     sys.argv = [module.__file__, *options]
     return module.main()
-
-
-if __name__ == "__main__":
-    sys.exit(run(json.loads(sys.argv[1]), sys.argv[2:]))
