@@ -2056,11 +2056,11 @@ def test_a_slow_client_does_not_delay_others(start):
 
 
 def test_an_idle_connection_is_closed_after_the_keep_alive_time(start):
-    api = start(constants={"KEEP_ALIVE_SECONDS": 0.7, "REQUEST_SECONDS": 600})
+    api = start(constants={"KEEP_ALIVE_SECONDS": 0.3, "REQUEST_SECONDS": 600})
     started = time.monotonic()
     with open_keep_alive(api) as sock:
         assert sock.recv(1) == b""
-    assert time.monotonic() - started >= 0.7
+    assert time.monotonic() - started >= 0.3
 
 
 def test_a_client_that_never_reads_loses_its_connection(start):
@@ -5833,6 +5833,7 @@ def test_a_random_request_is_admitted_if_its_clients_window_has_room():
 
 # With -S, Python finds no installed packages, and so no pytest.
 DEMO_COMMAND = [sys.executable, "-S", __file__, "--demo"]
+DEMO_PROGRAM = [sys.executable, "-S", HERE / "tools/demo.py"]  # the same, but it starts faster
 
 
 class Demo:
@@ -5856,14 +5857,14 @@ class Demo:
 
 
 @contextlib.contextmanager
-def running_demo(directory, *options):
+def running_demo(directory, *options, program=DEMO_PROGRAM):
     """Run the demo with a port that is in use, so that it has to choose another one."""
     link_commands(directory, SHELL_COMMANDS)
     (directory / "tmp").mkdir()
     environment = {**os.environ, "TMPDIR": str(directory / "tmp")}
     port = free_port()
     with socket.create_server(("127.0.0.1", port)), open(directory / "output", "w") as output:
-        command = [*DEMO_COMMAND, str(port), *options]
+        command = [*program, str(port), *options]
         with subprocess.Popen(command, stdout=output, env=environment) as process:
             try:
                 yield Demo(directory / "output", port)
@@ -5892,7 +5893,7 @@ def test_the_demo_prints_help():
 def test_the_demo_can_run_another_executable(tmp_path):
     script = f'#!/bin/sh\necho other executable\nexec {shlex.join([PYTHON, str(MODULE)])} "$@"\n'
     write_script(tmp_path / "daemon", script)
-    with running_demo(tmp_path, "--daemon", tmp_path / "daemon") as demo:
+    with running_demo(tmp_path, "--daemon", tmp_path / "daemon", program=DEMO_COMMAND) as demo:
         assert "other executable\n" in demo.output()
         assert demo.run_example("/health/check")["status"] == "healthy"
 
@@ -5987,6 +5988,7 @@ class Installer:
         self.edit(f"{NAME}.yaml", 'host: "0.0.0.0"', 'host: "127.0.0.1"')
         self.edit(f"{NAME}.yaml", '"/var/log/', f'"{directory}/')
         self.edit(f"{NAME}.yaml", '"/etc/pve"', f'"{directory}/pve"')
+        self.edit(f"{NAME}.py", "TICK_SECONDS = 0.5", "TICK_SECONDS = 0.02")  # for quick restarts
         link_commands(directory, SHELL_COMMANDS)
         systemctl = (HERE / "tools/simulated_systemctl.py").read_text()
         write_script(directory / "systemctl", f"#!{PYTHON} -IS\n{systemctl}")

@@ -680,8 +680,10 @@ def main():
     os.set_inheritable(alive, True)
     fcntl.flock(alive, fcntl.LOCK_SH)
     try:
-        return COMMANDS[os.path.basename(sys.argv[0])](sys.argv[1:])
+        exit_status = COMMANDS[os.path.basename(sys.argv[0])](sys.argv[1:])
     except CommandError as error:
         sys.stdout.flush()
         print(error, file=sys.stderr)
-        return error.exit_status
+        exit_status = error.exit_status
+    sys.stdout.flush()
+    os._exit(exit_status)  # a normal exit takes longer than the command

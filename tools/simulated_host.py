@@ -87,7 +87,7 @@ def wait_until(condition, seconds=60):
     while not (value := condition()):
         if time.monotonic() > deadline:
             raise AssertionError(f"the condition was not met within {seconds} s")
-        time.sleep(0.005)
+        time.sleep(0.002)
     return value
 
 
@@ -143,7 +143,7 @@ class Host:
             "import sys\n"
             f"sys.path.insert(0, {str(self.directory / 'lib')!r})\n"
             "from simulated_commands import main\n"
-            "sys.exit(main())\n"
+            "main()\n"
         )
         for name in commands.COMMANDS:
             place = "lib" if name in commands.SHELL_SCRIPTS else "bin"
