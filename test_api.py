@@ -2407,18 +2407,31 @@ def test_the_headers_of_an_untrusted_proxy_are_ignored(start):
         ("clone", 255, "unable to clone mountpoint 'mp0' (type bind)", 409),
         ("clone", 255, "clone failed: not enough free space (1073741824 < 8589934592)", 409),
         ("clone", 255, "cluster not ready - no quorum?", 503),
-        ("clone", 255, "clone failed: unsupported Ubuntu version '26.04'", 500),
         ("destroy", 255, "can't remove CT 104 - protection mode enabled", 409),
-        ("destroy", 255, "base volume 'base-104-disk-0' is still in use by linked clones", 409),
         ("start", 255, "you can't start a CT if it's a template", 409),
         ("start", 255, "startup for container '104' failed", 500),
     ],
 )
-def test_the_status_for_an_error_of_pct(api, command, exit_status, stderr, status):
+def test_the_status_for_an_error_that_left_nothing_behind(
+    api, command, exit_status, stderr, status
+):
     api.host.add(104, snapshots=["old"])
     api.host.inject(command, 104, exit_status=exit_status, stderr=stderr + "\n")
-    outcome = "nothing_done" if status == 503 else Matches("nothing_done|incomplete")
-    assert_error(change(api, command), status, outcome, error=stderr, details=Mentions(stderr))
+    response = change(api, command)
+    assert_error(response, status, "nothing_done", error=stderr, details=Mentions(stderr))
+
+
+@pytest.mark.parametrize(
+    "command, stderr, status",
+    [
+        ("clone", "clone failed: unsupported Ubuntu version '26.04'", 500),
+        ("destroy", "base volume 'base-104-disk-0' is still in use by linked clones", 409),
+    ],
+)
+def test_the_status_for_an_error_that_may_come_late(api, command, stderr, status):
+    api.host.add(104)
+    api.host.inject(command, 104, stderr=stderr + "\n")
+    assert_error(change(api, command), status, "incomplete", error=stderr, details=Mentions(stderr))
 
 
 BACKUP_LOCK = "CT is locked (backup)"
