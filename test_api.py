@@ -2076,10 +2076,9 @@ def test_the_longest_idle_connection_makes_room_for_a_new_one(start):
     api = start(server={"max_connections": 3})
     wait_until(lambda: api.count_connections() == 0)
     with contextlib.ExitStack() as stack:
-        idle = []
-        for _ in range(3):
-            idle.append(stack.enter_context(open_keep_alive(api)))
-            time.sleep(0.3)  # a connection becomes idle a moment after its response was sent
+        idle = [stack.enter_context(open_keep_alive(api))]
+        time.sleep(0.3)  # a connection becomes idle a moment after its response was sent
+        idle += [stack.enter_context(open_keep_alive(api)) for _ in range(2)]
         assert api.get("/routes").status == 200
         assert idle[0].recv(1) == b""
         for sock in idle[1:]:
@@ -4893,6 +4892,8 @@ def test_uptime_is_the_age_of_the_containers_init(api, request):
 
 def test_a_container_has_no_addresses_until_its_own_interface_has_one(api, network, init_pid):
     """Its interface eth1 only has an address that another machine uses, too."""
+    no_delay = "/proc/sys/net/ipv6/conf/default/router_solicitation_delay"  # before it notices
+    network.run("sh", "-c", f"echo 0 2>/dev/null >{no_delay} || true")
     network.ip(
         "route delete default",
         "link add eth1 type veth peer name other",
@@ -5987,21 +5988,21 @@ LOGROTATE = f"etc/logrotate.d/{NAME}"
 class Installer:
     """Runs install.sh from a copy of the project, and installs below `root`."""
 
-    def __init__(self, directory):
+    def __init__(self, directory, module_text):
         self.directory = directory
         self.root = directory / "root"
         self.source = directory / "source"
         self.port = free_port()
         self.root.mkdir()
         self.source.mkdir()
-        for name in ("install.sh", f"{NAME}.py", f"{NAME}.service", f"{NAME}.yaml"):
+        for name in ("install.sh", f"{NAME}.service", f"{NAME}.yaml"):
             shutil.copy(HERE / name, self.source)
+        (self.source / MODULE.name).write_text(module_text, "utf-8")
         (self.source / "install.sh").chmod(0o644)  # as after a download
         self.edit(f"{NAME}.yaml", r"\bport: 5000", f"port: {self.port}")
         self.edit(f"{NAME}.yaml", 'host: "0.0.0.0"', 'host: "127.0.0.1"')
         self.edit(f"{NAME}.yaml", '"/var/log/', f'"{directory}/')
         self.edit(f"{NAME}.yaml", '"/etc/pve"', f'"{directory}/pve"')
-        self.edit(f"{NAME}.py", "TICK_SECONDS = 0.5", "TICK_SECONDS = 0.02")  # for quick restarts
         link_commands(directory, SHELL_COMMANDS)
         systemctl = (HERE / "tools/simulated_systemctl.py").read_text()
         write_script(directory / "systemctl", f"#!{PYTHON} -IS\n{systemctl}")
@@ -6079,16 +6080,32 @@ class Installer:
             wait_until(lambda: has_exited(pid))
 
 
+@pytest.fixture(scope="session")
+def precompiled_module(tmp_path_factory):
+    """The text of a script that runs the module from bytecode, with a short tick.
+
+    Each installation runs the module three times, and compiling it takes a third of each run.
+    """
+    path = tmp_path_factory.mktemp("precompiled") / MODULE.name
+    text = MODULE.read_text("utf-8")
+    assert "\nTICK_SECONDS = 0.5" in text
+    path.write_text(text.replace("\nTICK_SECONDS = 0.5", "\nTICK_SECONDS = 0.02"), "utf-8")
+    subprocess.run(["/usr/bin/python3", "-Im", "compileall", "-qb", path], check=True)
+    return f"import runpy\nrunpy.run_path({str(path.with_suffix('.pyc'))!r}, run_name='__main__')\n"
+
+
 @pytest.fixture
-def installer(tmp_path):
-    with contextlib.closing(Installer(tmp_path)) as installer:
+def installer(tmp_path, precompiled_module):
+    with contextlib.closing(Installer(tmp_path, precompiled_module)) as installer:
         yield installer
 
 
 def test_a_new_installation_gets_a_private_key_and_is_started(installer):
+    shutil.copy(MODULE, installer.source)  # the module as it is released, not precompiled
     output = installer.succeed()
     files = installer.files()
     assert set(files) == {PROGRAM, UNIT, CONFIG_FILE, LOGROTATE}
+    assert files[PROGRAM] == MODULE.read_text()
     assert (installer.root / CONFIG_FILE).stat().st_mode & 0o777 == 0o600
     key = re.search('(?m)^  api_key: "([0-9a-f]{64})"$', files[CONFIG_FILE])[1]
     assert key not in output
