@@ -85,10 +85,14 @@ def fork_server():
 
 @pytest.fixture(scope="session")
 def launch(fork_server, tmp_path_factory):
-    """Start a daemon that the caller must close. Tests use `start` or `start_shared`."""
+    """Start a daemon that ends with an ExitStack. Tests use `start` or `start_shared`."""
 
-    def launch_daemon(nodes=(), host=None, constants=None, broken=None, command=None, **options):
-        host = host or Host(tmp_path_factory.mktemp("host"), nodes)
+    def launch_daemon(
+        stack, nodes=(), host=None, constants=None, broken=None, command=None, **options
+    ):
+        if not host:
+            host = Host(tmp_path_factory.mktemp("host"), nodes)
+            stack.callback(shutil.rmtree, host.directory, ignore_errors=True)
         constants = {
             "MEMINFO": str(host.directory / "meminfo"),
             "BACKUP_LOGS": str(host.directory / "vzdump"),
@@ -101,7 +105,7 @@ def launch(fork_server, tmp_path_factory):
         else:
             patches = {"constants": constants, "broken": broken or {}}
             spawn = functools.partial(fork_server.spawn, patches, network=options.get("network"))
-        return Daemon(host, spawn, **options)
+        return stack.enter_context(contextlib.closing(Daemon(host, spawn, **options)))
 
     return launch_daemon
 
@@ -117,24 +121,27 @@ def start(launch):
     daemons = []
 
     def start_daemon(**options):
-        daemons.append(launch(**options))
+        daemons.append(launch(stack, **options))
         return daemons[-1]
 
-    yield start_daemon
-    for daemon in daemons:
-        daemon.print_logs()
-        daemon.stop(signal.SIGKILL)
-    for daemon in daemons:
-        daemon.close()
+    with contextlib.ExitStack() as stack:
+        yield start_daemon
+        for daemon in daemons:
+            daemon.print_logs()
+            daemon.stop(signal.SIGKILL)  # all of them first, because they may share a host
+
+
+class SharedDaemons(contextlib.ExitStack):
+    """The daemons of the test function that ran last, by their options."""
+
+    function = None
+    by_options = None
 
 
 @pytest.fixture(scope="session")
 def shared_daemons(fork_server):
-    """The daemons of `start_shared`, by test function and options. They end before the server."""
-    daemons = {}
-    yield daemons
-    for daemon in daemons.values():
-        daemon.close()
+    with SharedDaemons() as daemons:  # they must end before the fork server
+        yield daemons
 
 
 @pytest.fixture
@@ -145,25 +152,25 @@ def start_shared(request, launch, shared_daemons):
     rate limits, recently used ids and the cached health check still show earlier rows: a table
     that depends on those, or that stops or reloads the daemon, uses `start`.
     """
-    for function, options in list(shared_daemons):
-        if function is not request.function:
-            shared_daemons.pop((function, options)).close()
+    if shared_daemons.function is not request.function:
+        shared_daemons.close()
+        shared_daemons.function, shared_daemons.by_options = request.function, {}
+    daemons = shared_daemons.by_options
 
     def start_daemon(**options):
-        key = request.function, json.dumps(options, sort_keys=True)
-        if key in shared_daemons:
-            shared_daemons[key].host.reset()
+        key = json.dumps(options, sort_keys=True)
+        if key in daemons:
+            daemons[key].host.reset()
         else:
-            shared_daemons[key] = launch(**options)
-        return shared_daemons[key]
+            daemons[key] = launch(shared_daemons, **options)
+        return daemons[key]
 
     failures = request.session.testsfailed
     yield start_daemon
-    if request.session.testsfailed > failures:  # so that one failure does not cause others
-        while shared_daemons:
-            _, daemon = shared_daemons.popitem()
+    if request.session.testsfailed > failures:
+        for daemon in daemons.values():
             daemon.print_logs()
-            daemon.close()
+        shared_daemons.function = None  # so that one failure does not cause others
 
 
 @pytest.fixture
