@@ -4106,6 +4106,12 @@ def test_a_duration_is_counted_in_its_buckets(start, name, labels):
     }
 
 
+def test_the_metric_of_open_files_is_exact(api):
+    """They are the standard streams and two sockets. A log is open only for a moment."""
+    counts = (metrics(api)["process_open_fds"] for _ in range(100))
+    assert next(count for count in counts if count <= 5) == 5
+
+
 def test_the_metrics_of_the_process(start):
     started = time.time()
     api = start(command=[sys.executable, "-IS", MODULE])  # a fork has the fork server's start time
