@@ -5996,6 +5996,11 @@ UNIT = f"etc/systemd/system/{NAME}.service"
 DROP_IN = f"{UNIT}.d/override.conf"
 CONFIG_FILE = f"etc/lxc_autoscale_ml/{NAME}.yaml"
 LOGROTATE = f"etc/logrotate.d/{NAME}"
+SIMULATED_SYSTEMCTL = shlex.join([PYTHON, "-IS", str(HERE / "tools/simulated_systemctl.py")])
+SYSTEMCTL = f"""#!/bin/sh
+echo "$*" >>"$DESTDIR/../calls"
+case $1 in restart | disable) exec {SIMULATED_SYSTEMCTL} "$1" ;; esac
+"""
 
 
 class Installer:
@@ -6017,8 +6022,7 @@ class Installer:
         self.edit(f"{NAME}.yaml", '"/var/log/', f'"{directory}/')
         self.edit(f"{NAME}.yaml", '"/etc/pve"', f'"{directory}/pve"')
         link_commands(directory, SHELL_COMMANDS)
-        systemctl = (HERE / "tools/simulated_systemctl.py").read_text()
-        write_script(directory / "systemctl", f"#!{PYTHON} -IS\n{systemctl}")
+        write_script(directory / "systemctl", SYSTEMCTL)
         write_script(directory / "pct", "#!/bin/sh\n")
         write_script(directory / "getent", "#!/bin/sh\nexit 2\n")  # so that no DNS query is sent
 

@@ -1,12 +1,21 @@
-"""A simulated systemctl for the tests of install.sh, which installs below $DESTDIR.
+"""The service of the tests of install.sh, which installs below $DESTDIR.
 
-`restart` starts the daemon that the installed unit names and waits until it is ready. `disable`
-stops it. Every call is logged. The state is kept in the directory that contains $DESTDIR.
-Most calls do nothing else, so the functions import what they need themselves.
+The tests' systemctl runs this file for `restart`, which starts the daemon that the installed unit
+names and waits until it is ready, and for `disable`, which stops it. The state is kept in the
+directory that contains $DESTDIR.
 """
 
+import contextlib
+import glob
 import os
+import re
+import shlex
+import shutil
+import signal
+import socket
+import subprocess
 import sys
+import time
 
 SERVICE = "lxc_autoscale_api.service"
 
@@ -17,9 +26,6 @@ def read(path):
 
 
 def stop(directory):
-    import signal
-    import time
-
     if not os.path.exists(f"{directory}/pid"):
         return
     pid = int(read(f"{directory}/pid"))
@@ -34,14 +40,6 @@ def stop(directory):
 
 def start(root, directory):
     """Start the service, and return an error message if it exits before it is ready."""
-    import contextlib
-    import glob
-    import re
-    import shlex
-    import shutil
-    import socket
-    import subprocess
-
     unit_path = f"{root}/etc/systemd/system/{SERVICE}"
     unit = "".join(map(read, [unit_path, *glob.glob(f"{unit_path}.d/*")]))
     credentials = f"{root}/run/credentials/{SERVICE}"
@@ -81,10 +79,7 @@ def start(root, directory):
 def main():
     root = os.environ["DESTDIR"]
     directory = os.path.dirname(root)
-    with open(f"{directory}/calls", "a") as calls:
-        print(*sys.argv[1:], file=calls)
-    if sys.argv[1] in ("restart", "disable"):
-        stop(directory)
+    stop(directory)
     return start(root, directory) if sys.argv[1] == "restart" else None
 
 
