@@ -244,6 +244,7 @@ def endpoint(
         known = inspect.signature(function).parameters.items()
         names = {name: value.default is value.empty for name, value in known if name != "change"}
         # A wrong placeholder must fail now, and not after a container has been changed.
+        # new_vm_id is optional, but by then the daemon has chosen one.
         success.format(**{name: 0 for name in names if names[name] or name == "new_vm_id"})
         summary = function.__doc__.partition("\n")[0]
         new = Endpoint(method, path, function, names, summary, success, **options)
@@ -4454,8 +4455,9 @@ def serve(path: str) -> int:
         return 1
     logs = main_log, access_log, error_log, journal
     in_background(server.serve_forever, TICK_SECONDS)
-    for task in (renew_certificate, *(file.write_forever for file in logs)):
-        in_background(task)
+    in_background(renew_certificate)
+    for file in logs:
+        in_background(file.write_forever)
     log.info("lxc_autoscale_api %s is listening on %s, port %d", VERSION, *address)
     log_config_warnings()
     notify("READY=1")

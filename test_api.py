@@ -85,7 +85,10 @@ def fork_server():
 
 @pytest.fixture(scope="session")
 def launch(fork_server, tmp_path_factory):
-    """Start a daemon that ends with an ExitStack. Tests use `start` or `start_shared`."""
+    """Start a daemon, and register its cleanup with an ExitStack.
+
+    Tests use `start` or `start_shared`.
+    """
 
     def launch_daemon(
         stack, nodes=(), host=None, constants=None, broken=None, command=None, **options
@@ -119,28 +122,36 @@ def start(launch):
     and sections of the configuration file, such as `server={"max_connections": 3}`.
     """
     daemons = []
+    stack = contextlib.ExitStack()
 
     def start_daemon(**options):
         daemons.append(launch(stack, **options))
         return daemons[-1]
 
-    with contextlib.ExitStack() as stack:
+    with stack:
         yield start_daemon
         for daemon in daemons:
             daemon.print_logs()
             daemon.stop(signal.SIGKILL)  # all of them first, because they may share a host
 
 
-class SharedDaemons(contextlib.ExitStack):
-    """The daemons of the test function that ran last, by their options."""
+class SharedDaemons:
+    """The daemons that the rows of one test function share."""
 
-    function = None
-    by_options = None
+    def __init__(self):
+        self.function = None
+        self.by_options = {}
+        self.stack = contextlib.ExitStack()
+
+    def close(self):
+        self.by_options.clear()
+        self.stack.close()
 
 
 @pytest.fixture(scope="session")
 def shared_daemons(fork_server):
-    with SharedDaemons() as daemons:  # they must end before the fork server
+    """This depends on `fork_server` so that pytest closes the daemons before the server."""
+    with contextlib.closing(SharedDaemons()) as daemons:
         yield daemons
 
 
@@ -154,7 +165,7 @@ def start_shared(request, launch, shared_daemons):
     """
     if shared_daemons.function is not request.function:
         shared_daemons.close()
-        shared_daemons.function, shared_daemons.by_options = request.function, {}
+        shared_daemons.function = request.function
     daemons = shared_daemons.by_options
 
     def start_daemon(**options):
@@ -162,7 +173,7 @@ def start_shared(request, launch, shared_daemons):
         if key in daemons:
             daemons[key].host.reset()
         else:
-            daemons[key] = launch(shared_daemons, **options)
+            daemons[key] = launch(shared_daemons.stack, **options)
         return daemons[key]
 
     failures = request.session.testsfailed
@@ -170,7 +181,7 @@ def start_shared(request, launch, shared_daemons):
     if request.session.testsfailed > failures:
         for daemon in daemons.values():
             daemon.print_logs()
-        shared_daemons.function = None  # so that one failure does not cause others
+        shared_daemons.close()  # so that one failure does not cause others
 
 
 @pytest.fixture
@@ -1089,23 +1100,26 @@ def test_a_clone_reports_each_warning_once_and_inherited_protection(api):
     assert_success(change(api, "clone"), CLONED, {**STARTED_CLONE, "warnings": warnings})
 
 
-def test_a_container_that_takes_the_clones_id_is_not_called_the_clone(api):
-    api.host.add(104, running=True)
+def clone_while_its_id_is_taken(api):
+    """Clone running container 104, and create another container 105 during the snapshot."""
     with api.host.hold("snapshot", 104):
         clone = api.background(change, api, "clone")
         api.host.wait_until_held("snapshot", 104)
         api.host.add(105, running=True)
-    assert_error(clone.result(), 409, "nothing_done", details=Mentions("105 already exists"))
+    return clone.result()
+
+
+def test_a_container_that_takes_the_clones_id_is_not_called_the_clone(api):
+    api.host.add(104, running=True)
+    response = clone_while_its_id_is_taken(api)
+    assert_error(response, 409, "nothing_done", details=Mentions("105 already exists"))
 
 
 def test_a_clone_that_was_never_attempted_is_not_named(api):
     api.host.add(104, running=True)
     api.host.inject("snapshot", 104, stdout="made\n", stderr="odd\n")
-    with api.host.hold("snapshot", 104):
-        clone = api.background(change, api, "clone")
-        api.host.wait_until_held("snapshot", 104)
-        api.host.add(105, running=True)
-    assert_error(clone.result(), 500, "incomplete", details=Mentions("pct snapshot 104"))
+    response = clone_while_its_id_is_taken(api)
+    assert_error(response, 500, "incomplete", details=Mentions("pct snapshot 104"))
 
 
 def test_a_failed_clone_removes_its_temporary_snapshot(api):
@@ -2355,8 +2369,8 @@ def test_no_requests_remain_after_a_reload_has_lowered_the_rate_limit(start):
     assert (response.status, response.headers["X-RateLimit-Remaining"]) == (429, "0")
 
 
-def test_loopback_clients_are_not_limited(start_shared):
-    api = start_shared(rate_limiting={"max_requests_per_minute": 1})
+def test_loopback_clients_are_not_limited(start):
+    api = start(rate_limiting={"max_requests_per_minute": 1})
     for response in [api.get("/routes") for _ in range(3)]:
         assert (response.status, response.headers["X-RateLimit-Limit"]) == (200, None)
 
@@ -4107,9 +4121,8 @@ def test_a_duration_is_counted_in_its_buckets(start, name, labels):
 
 
 def test_the_metric_of_open_files_is_exact(api):
-    """They are the standard streams and two sockets. A log is open only for a moment."""
-    counts = (metrics(api)["process_open_fds"] for _ in range(100))
-    assert next(count for count in counts if count <= 5) == 5
+    """An idle daemon has three standard streams and two sockets; a log is open only briefly."""
+    assert min(metrics(api)["process_open_fds"] for _ in range(100)) == 5
 
 
 def test_the_metrics_of_the_process(start):
@@ -4905,8 +4918,9 @@ def test_uptime_is_the_age_of_the_containers_init(api, request):
 
 def test_a_container_has_no_addresses_until_its_own_interface_has_one(api, network, init_pid):
     """Its interface eth1 only has an address that another machine uses, too."""
-    no_delay = "/proc/sys/net/ipv6/conf/default/router_solicitation_delay"  # before it notices
-    network.run("sh", "-c", f"echo 0 2>/dev/null >{no_delay} || true")
+    # Otherwise duplicate address detection begins up to a second later.
+    delay_path = "/proc/sys/net/ipv6/conf/default/router_solicitation_delay"
+    network.run("sh", "-c", f"echo 0 2>/dev/null >{delay_path} || true")
     network.ip(
         "route delete default",
         "link add eth1 type veth peer name other",
@@ -5860,7 +5874,6 @@ def test_a_random_request_is_admitted_if_its_clients_window_has_room():
 
 # With -S, Python finds no installed packages, and so no pytest.
 DEMO_COMMAND = [sys.executable, "-S", __file__, "--demo"]
-DEMO_PROGRAM = [sys.executable, "-S", HERE / "tools/demo.py"]  # the same, but it starts faster
 
 
 class Demo:
@@ -5884,14 +5897,14 @@ class Demo:
 
 
 @contextlib.contextmanager
-def running_demo(directory, *options, program=DEMO_PROGRAM):
+def running_demo(directory, *options):
     """Run the demo with a port that is in use, so that it has to choose another one."""
     link_commands(directory, SHELL_COMMANDS)
     (directory / "tmp").mkdir()
     environment = {**os.environ, "TMPDIR": str(directory / "tmp")}
     port = free_port()
     with socket.create_server(("127.0.0.1", port)), open(directory / "output", "w") as output:
-        command = [*program, str(port), *options]
+        command = [*DEMO_COMMAND, str(port), *options]
         with subprocess.Popen(command, stdout=output, env=environment) as process:
             try:
                 yield Demo(directory / "output", port)
@@ -5920,7 +5933,7 @@ def test_the_demo_prints_help():
 def test_the_demo_can_run_another_executable(tmp_path):
     script = f'#!/bin/sh\necho other executable\nexec {shlex.join([PYTHON, str(MODULE)])} "$@"\n'
     write_script(tmp_path / "daemon", script)
-    with running_demo(tmp_path, "--daemon", tmp_path / "daemon", program=DEMO_COMMAND) as demo:
+    with running_demo(tmp_path, "--daemon", tmp_path / "daemon") as demo:
         assert "other executable\n" in demo.output()
         assert demo.run_example("/health/check")["status"] == "healthy"
 

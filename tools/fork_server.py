@@ -2,7 +2,8 @@
 
 Nearly all of the daemon's start-up time goes into imports. A helper process, this file, imports the
 module once and then forks for each daemon. The helper does not use the module itself, so every
-daemon begins in the state of a fresh import.
+daemon begins in the state of a fresh import. The fork server of `multiprocessing` is not used,
+because its children import the main module, which here is pytest.
 
 The helper reads one request per line and prints one response per line, both as JSON.
 """

@@ -686,4 +686,4 @@ def main():
         print(error, file=sys.stderr)
         exit_status = error.exit_status
     sys.stdout.flush()
-    os._exit(exit_status)  # a normal exit takes longer than the command
+    os._exit(exit_status)  # skips the interpreter's shutdown, to save time

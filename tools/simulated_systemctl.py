@@ -1,8 +1,7 @@
-"""The service of the tests of install.sh, which installs below $DESTDIR.
+"""Simulate `systemctl restart` and `systemctl disable --now` for the tests of install.sh.
 
-The tests' systemctl runs this file for `restart`, which starts the daemon that the installed unit
-names and waits until it is ready, and for `disable`, which stops it. The state is kept in the
-directory that contains $DESTDIR.
+Both stop the daemon. `restart` then starts the one that the unit below $DESTDIR names, and waits
+until it is ready. The state is kept in the directory that contains $DESTDIR.
 """
 
 import contextlib
