@@ -213,6 +213,32 @@ def cli(fork_server, tmp_path_factory):
     return run_module
 
 
+QUICK_MODULE = """\
+import sys
+if "--version" in sys.argv:
+    sys.exit()
+sys.path.append({directory!r})
+import lxc_autoscale_api as module
+module.TICK_SECONDS = 0.02
+sys.exit(module.main())
+"""
+
+
+@pytest.fixture(scope="session")
+def quick_module(tmp_path_factory):
+    """A script that stands in for the module where install.sh or the demo starts the process.
+
+    It imports a copy of the module, which Python then compiles only once, and shortens the wait
+    for a stop. It skips `--version`, by which install.sh only checks that the module loads. One
+    test of the installer and one of the demo use the module itself.
+    """
+    directory = tmp_path_factory.mktemp("quick")
+    shutil.copy(MODULE, directory)
+    path = directory / "quick.py"
+    path.write_text(QUICK_MODULE.format(directory=str(directory)), "utf-8")
+    return path
+
+
 # Helpers
 
 
@@ -5915,8 +5941,11 @@ def running_demo(directory, *options):
 
 
 @pytest.fixture
-def demo(tmp_path):
-    with running_demo(tmp_path) as running:
+def demo(tmp_path, quick_module):
+    """A demo whose daemon is another executable, for a quick start and stop."""
+    command = shlex.join([PYTHON, "-I", str(quick_module)])
+    write_script(tmp_path / "daemon", f'#!/bin/sh\necho other executable\nexec {command} "$@"\n')
+    with running_demo(tmp_path, "--daemon", tmp_path / "daemon") as running:
         yield running
 
 
@@ -5930,12 +5959,9 @@ def test_the_demo_prints_help():
 
 
 @needs("curl")
-def test_the_demo_can_run_another_executable(tmp_path):
-    script = f'#!/bin/sh\necho other executable\nexec {shlex.join([PYTHON, str(MODULE)])} "$@"\n'
-    write_script(tmp_path / "daemon", script)
-    with running_demo(tmp_path, "--daemon", tmp_path / "daemon") as demo:
-        assert "other executable\n" in demo.output()
-        assert demo.run_example("/health/check")["status"] == "healthy"
+def test_the_demo_can_run_another_executable(demo):
+    assert "other executable\n" in demo.output()
+    assert demo.run_example("/health/check")["status"] == "healthy"
 
 
 @needs("curl")
@@ -5988,7 +6014,7 @@ def readme_examples():
 
 
 @needs("curl")
-def test_the_readmes_examples_respond_as_printed(demo):
+def test_the_readmes_examples_respond_as_printed(tmp_path):
     """The examples build on each other, so they run in order against one demo."""
     examples = list(readme_examples())
     assert [command for command, _ in examples if "127.0.0.1:5000" in command] == [], (
@@ -5996,9 +6022,10 @@ def test_the_readmes_examples_respond_as_printed(demo):
     )
     examples = [(command, output) for command, output in examples if "127.0.0.1:5001" in command]
     assert len(examples) == 5
-    for command, printed in examples:
-        actual = demo.shell(command.replace("127.0.0.1:5001", demo.address))
-        assert normalize_output(actual) == normalize_output(printed), command
+    with running_demo(tmp_path) as demo:
+        for command, printed in examples:
+            actual = demo.shell(command.replace("127.0.0.1:5001", demo.address))
+            assert normalize_output(actual) == normalize_output(printed), command
 
 
 # install.sh, with a simulated systemctl
@@ -6019,7 +6046,7 @@ case $1 in restart | disable) exec {SIMULATED_SYSTEMCTL} "$1" ;; esac
 class Installer:
     """Runs install.sh from a copy of the project, and installs below `root`."""
 
-    def __init__(self, directory, module_text):
+    def __init__(self, directory, module_path):
         self.directory = directory
         self.root = directory / "root"
         self.source = directory / "source"
@@ -6028,7 +6055,7 @@ class Installer:
         self.source.mkdir()
         for name in ("install.sh", f"{NAME}.service", f"{NAME}.yaml"):
             shutil.copy(HERE / name, self.source)
-        (self.source / MODULE.name).write_text(module_text, "utf-8")
+        shutil.copy(module_path, self.source / MODULE.name)
         (self.source / "install.sh").chmod(0o644)  # as after a download
         self.edit(f"{NAME}.yaml", r"\bport: 5000", f"port: {self.port}")
         self.edit(f"{NAME}.yaml", 'host: "0.0.0.0"', 'host: "127.0.0.1"')
@@ -6110,28 +6137,14 @@ class Installer:
             wait_until(lambda: has_exited(pid))
 
 
-@pytest.fixture(scope="session")
-def precompiled_module(tmp_path_factory):
-    """The text of a script that runs the module from bytecode, with a short tick.
-
-    Each installation runs the module three times, and compiling it takes a third of each run.
-    """
-    path = tmp_path_factory.mktemp("precompiled") / MODULE.name
-    text = MODULE.read_text("utf-8")
-    assert "\nTICK_SECONDS = 0.5" in text
-    path.write_text(text.replace("\nTICK_SECONDS = 0.5", "\nTICK_SECONDS = 0.02"), "utf-8")
-    subprocess.run(["/usr/bin/python3", "-Im", "compileall", "-qb", path], check=True)
-    return f"import runpy\nrunpy.run_path({str(path.with_suffix('.pyc'))!r}, run_name='__main__')\n"
-
-
 @pytest.fixture
-def installer(tmp_path, precompiled_module):
-    with contextlib.closing(Installer(tmp_path, precompiled_module)) as installer:
+def installer(tmp_path, quick_module):
+    with contextlib.closing(Installer(tmp_path, quick_module)) as installer:
         yield installer
 
 
 def test_a_new_installation_gets_a_private_key_and_is_started(installer):
-    shutil.copy(MODULE, installer.source)  # the module as it is released, not precompiled
+    shutil.copy(MODULE, installer.source)  # the module as it is released
     output = installer.succeed()
     files = installer.files()
     assert set(files) == {PROGRAM, UNIT, CONFIG_FILE, LOGROTATE}
