@@ -31,6 +31,7 @@ import socket
 import ssl
 import subprocess
 import sys
+import tempfile
 import time
 from collections import namedtuple
 from pathlib import Path
@@ -84,7 +85,16 @@ def fork_server():
 
 
 @pytest.fixture(scope="session")
-def launch(fork_server, tmp_path_factory):
+def hosts_directory():
+    """A directory for the simulated hosts: in memory if possible, because that is quicker."""
+    usable = os.access("/dev/shm", os.W_OK) and not os.statvfs("/dev/shm").f_flag & os.ST_NOEXEC
+    parent = "/dev/shm" if usable else None
+    with tempfile.TemporaryDirectory(prefix="lxc_autoscale_api_test_", dir=parent) as directory:
+        yield directory
+
+
+@pytest.fixture(scope="session")
+def launch(fork_server, hosts_directory):
     """Start a daemon, and register its cleanup with an ExitStack.
 
     Tests use `start` or `start_shared`.
@@ -94,7 +104,7 @@ def launch(fork_server, tmp_path_factory):
         stack, nodes=(), host=None, constants=None, broken=None, command=None, **options
     ):
         if not host:
-            host = Host(tmp_path_factory.mktemp("host"), nodes)
+            host = Host(tempfile.mkdtemp(dir=hosts_directory), nodes)
             stack.callback(shutil.rmtree, host.directory, ignore_errors=True)
         constants = {
             "MEMINFO": str(host.directory / "meminfo"),
@@ -149,8 +159,8 @@ class SharedDaemons:
 
 
 @pytest.fixture(scope="session")
-def shared_daemons(fork_server):
-    """This depends on `fork_server` so that pytest closes the daemons before the server."""
+def shared_daemons(launch):
+    """This depends on `launch` so that pytest closes the daemons before what they need."""
     with contextlib.closing(SharedDaemons()) as daemons:
         yield daemons
 
@@ -4243,12 +4253,12 @@ def test_logs_are_private_and_contain_no_keys_or_control_characters(start):
         assert (api.host.directory / name).stat().st_mode & 0o777 == 0o600
 
 
-def test_a_log_may_be_rotated_at_any_time(start, tmp_path):
+def test_a_log_may_be_rotated_at_any_time(start):
     api = start()
     api.host.add_many([104, 105])
     assert change(api, "set", 104).status == 200
     api.wait_for_log("pct set 104")
-    (api.host.directory / "log_file").rename(tmp_path / "rotated")
+    (api.host.directory / "log_file").rename(api.host.directory / "rotated")
     assert change(api, "set", 105).status == 200
     api.wait_for_log("pct set 105")
 
