@@ -2159,6 +2159,32 @@ def test_a_connection_is_refused_if_all_others_are_busy(start):
     assert metrics(api)["api_connections_refused_total"] == 1
 
 
+@pytest.fixture
+def full_api(start):
+    """A daemon whose only connection waits for a change."""
+    api = start(server={"max_connections": 1})
+    api.host.add(104)
+    with api.host.hold("set", 104):
+        # This is refused until the connection by which `start` saw the open port has ended.
+        api.background(wait_until, lambda: change(api, "set").status == 200)
+        api.host.wait_until_held("set", 104)
+        yield api
+
+
+def test_a_refused_client_can_finish_its_request_and_read_the_response(full_api):
+    with full_api.connect() as sock:
+        assert full_api.get("/routes").status == 503  # so `sock` has been refused by now
+        for byte in raw_request("GET /routes HTTP/1.1"):
+            sock.sendall(bytes([byte]))
+        assert_error(read_response(sock), 503, "nothing_done")
+
+
+def test_only_the_last_64_refused_connections_stay_open(full_api):
+    for _ in range(70):
+        assert full_api.get("/routes").status == 503
+    wait_until(lambda: full_api.count_connections() == 1 + 64)
+
+
 # Authentication and authorization
 
 UNAUTHORIZED = {"status": "error", "error": "Missing or invalid API key"}
@@ -2984,7 +3010,9 @@ def test_ha_resources_may_be_edited_by_hand(api, ha, resources, command):
 def test_ha_restarts_the_container_after_a_refused_rollback(api):
     api.host.add(104, snapshots=["old"], **RUNNING_UNDER_HA)
     api.host.inject("rollback", 104, stderr="unable to rollback, it is protected\n")
-    assert_error(change(api, "rollback"), 409, "incomplete", details=TEXT)
+    response = change(api, "rollback")
+    assert_error(response, 409, "incomplete", details=Mentions(HA_START))
+    assert "run on node" not in response.body["details"], "nothing is left for an administrator"
     assert api.host.changes() == [HA_STOP, "pct rollback 104 old --start 1", HA_START]
     assert api.host.is_running(104)
 
@@ -2992,7 +3020,7 @@ def test_ha_restarts_the_container_after_a_refused_rollback(api):
 def test_ha_is_not_asked_to_start_a_container_that_a_rollback_left_locked(api):
     api.host.add(104, snapshots=["old"], **RUNNING_UNDER_HA)
     api.host.inject("rollback", 104, stderr=IN_USE + "\n", lock="rollback", running=False)
-    details = Mentions("pct unlock 104", HA_START)
+    details = Mentions("run on node", "pct unlock 104", HA_START)
     assert_error(change(api, "rollback"), 409, "incomplete", details=details)
     assert api.host.changes() == [HA_STOP, "pct rollback 104 old --start 1"]
     assert not api.host.is_running(104)
