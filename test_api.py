@@ -101,7 +101,7 @@ def launch(fork_server, hosts_directory):
     """
 
     def launch_daemon(
-        stack, nodes=(), host=None, constants=None, broken=None, command=None, **options
+        stack, nodes=(), host=None, constants=(), broken=(), timeouts=(), command=None, **options
     ):
         if not host:
             host = Host(tempfile.mkdtemp(dir=hosts_directory), nodes)
@@ -111,12 +111,12 @@ def launch(fork_server, hosts_directory):
             "BACKUP_LOGS": str(host.directory / "vzdump"),
             "POLL_SECONDS": 0.02,
             "TICK_SECONDS": 0.02,
-            **(constants or {}),
+            **dict(constants),
         }
         if command:
             spawn = functools.partial(spawn_command, command)
         else:
-            patches = {"constants": constants, "broken": broken or {}}
+            patches = {"constants": constants, "broken": dict(broken), "timeouts": dict(timeouts)}
             spawn = functools.partial(fork_server.spawn, patches, network=options.get("network"))
         return stack.enter_context(contextlib.closing(Daemon(host, spawn, **options)))
 
@@ -128,8 +128,9 @@ def start(launch):
     """Start a daemon on a new host. pytest shows its logs if the test fails.
 
     Options: `nodes` of a cluster, an existing `host`, a `network` namespace, the `environment`,
-    `constants` of the module, `broken` functions, a `command` to run instead of a patched daemon,
-    and sections of the configuration file, such as `server={"max_connections": 3}`.
+    `constants` of the module, `broken` functions, `timeouts` of less than a second, a `command` to
+    run instead of a patched daemon, and sections of the configuration file, such as
+    `server={"max_connections": 3}`.
     """
     daemons = []
     stack = contextlib.ExitStack()
@@ -212,8 +213,8 @@ def cluster(start_shared):
 def cli(fork_server, tmp_path_factory):
     """Run the module with command-line options until it exits."""
 
-    def run_module(*options, constants=None, broken=None, environment=None):
-        patches = {"constants": constants or {}, "broken": broken or {}}
+    def run_module(*options, constants=(), broken=(), environment=None):
+        patches = {"constants": dict(constants), "broken": dict(broken), "timeouts": {}}
         environment = {"PATH": "/none", "CREDENTIALS_DIRECTORY": "/none", **(environment or {})}
         directory = tmp_path_factory.mktemp("cli")
         exit_status = fork_server.spawn(patches, options, environment, directory).wait(60)
@@ -236,7 +237,7 @@ sys.exit(module.main())
 
 @pytest.fixture(scope="session")
 def quick_module(tmp_path_factory):
-    """A script that stands in for the module where install.sh or the demo starts the process.
+    """A script that stands in for the module where another program, such as install.sh, starts it.
 
     It imports a copy of the module, which Python then compiles only once, and shortens the wait
     for a stop. It skips `--version`, by which install.sh only checks that the module loads. One
@@ -415,6 +416,11 @@ def fingerprint(key):
 def test_patching_an_unknown_name_is_an_error(cli, patches):
     result = cli("--version", **patches)
     assert (result.returncode, result.stdout, result.stderr) == (1, "", Mentions("NO_SUCH_NAME"))
+
+
+def test_overriding_an_unknown_timeout_is_an_error(start):
+    with pytest.raises(RuntimeError, match="no_such_name"):
+        start(timeouts={"no_such_name": 1})
 
 
 # The commands and the response of each change
@@ -3474,14 +3480,14 @@ def test_a_change_waits_for_its_turn_only_so_long(start, constant, states):
     },
 )
 def test_a_change_that_times_out_goes_on(start, setting, slow, patient):
-    api = start(proxmox={setting: 1, "read_timeout_seconds": 1})
+    api = start(timeouts={setting: 0.2, "read_timeout_seconds": 0.1})
     api.host.add_many([104, 105], running=True)
     with api.host.hold(slow, 104), api.host.hold(patient, 105):
         other = api.background(change, api, patient, 105)
         api.host.wait_until_held(patient, 105)
         started = time.monotonic()
         response = change(api, slow)
-        assert time.monotonic() - started >= 1
+        assert time.monotonic() - started >= 0.2
         (operation,) = operations(api)
         assert_error(response, 504, "running", operation=operation["id"])
     (operation,) = wait_for_states(api, ["done"])
@@ -3947,7 +3953,7 @@ def test_one_failed_read_does_not_fail_a_change_that_has_begun(cluster):
 
 
 def test_a_read_that_hangs_on_another_node_times_out(start):
-    api = start(nodes=NODES, proxmox={"read_timeout_seconds": 1})
+    api = start(nodes=NODES, timeouts={"read_timeout_seconds": 0.2})
     api.host.add(104, node="pve2")
     with api.host.hold("ssh", "pve2"):
         assert_error(change(api, "set"), 503, "nothing_done", error=Mentions("pve2"))
@@ -4854,7 +4860,7 @@ def test_the_watchdog_starves_if_no_connection_is_accepted(start, systemd):
     },
 )
 @pytest.mark.usefixtures("certificate")
-def test_at_boot_the_certificate_may_appear_late(tmp_path, setup, exit_status):
+def test_at_boot_the_certificate_may_appear_late(tmp_path, quick_module, setup, exit_status):
     """The certificate is in /etc/pve, and the key is the service's credential."""
     if run(["unshare", "-rm", "mount", "-t", "tmpfs", "none", "/run"]).returncode:
         pytest.skip("needs mount namespaces")
@@ -4873,7 +4879,7 @@ def test_at_boot_the_certificate_may_appear_late(tmp_path, setup, exit_status):
         unset CREDENTIALS_DIRECTORY
         PATH=/none "$@" --check-config --config api.yaml >&2 && echo 0 || echo $?
     """
-    command = ["unshare", "-rm", "sh", "-c", script, "sh", sys.executable, "-IS", MODULE]
+    command = ["unshare", "-rm", "sh", "-c", script, "sh", sys.executable, "-IS", quick_module]
     result = run(command, cwd=tmp_path)
     assert result.stdout == f"{exit_status}\n", result.stderr
     assert "Traceback" not in result.stderr
@@ -5961,14 +5967,14 @@ class Demo:
 
 
 @contextlib.contextmanager
-def running_demo(directory, *options):
+def running_demo(directory, command):
     """Run the demo with a port that is in use, so that it has to choose another one."""
     link_commands(directory, SHELL_COMMANDS)
     (directory / "tmp").mkdir()
     environment = {**os.environ, "TMPDIR": str(directory / "tmp")}
     port = free_port()
     with socket.create_server(("127.0.0.1", port)), open(directory / "output", "w") as output:
-        command = [*DEMO_COMMAND, str(port), *options]
+        command = [*command, str(port)]
         with subprocess.Popen(command, stdout=output, env=environment) as process:
             try:
                 yield Demo(directory / "output", port)
@@ -5981,9 +5987,10 @@ def running_demo(directory, *options):
 @pytest.fixture
 def demo(tmp_path, quick_module):
     """A demo whose daemon is another executable, for a quick start and stop."""
-    command = shlex.join([PYTHON, "-I", str(quick_module)])
-    write_script(tmp_path / "daemon", f'#!/bin/sh\necho other executable\nexec {command} "$@"\n')
-    with running_demo(tmp_path, "--daemon", tmp_path / "daemon") as running:
+    daemon = shlex.join([PYTHON, "-I", str(quick_module)])
+    write_script(tmp_path / "daemon", f'#!/bin/sh\necho other executable\nexec {daemon} "$@"\n')
+    command = [PYTHON, "-S", HERE / "tools/demo.py", "--daemon", tmp_path / "daemon"]
+    with running_demo(tmp_path, command) as running:
         yield running
 
 
@@ -6060,7 +6067,7 @@ def test_the_readmes_examples_respond_as_printed(tmp_path):
     )
     examples = [(command, output) for command, output in examples if "127.0.0.1:5001" in command]
     assert len(examples) == 5
-    with running_demo(tmp_path) as demo:
+    with running_demo(tmp_path, DEMO_COMMAND) as demo:
         for command, printed in examples:
             actual = demo.shell(command.replace("127.0.0.1:5001", demo.address))
             assert normalize_output(actual) == normalize_output(printed), command
