@@ -423,6 +423,13 @@ def test_overriding_an_unknown_timeout_is_an_error(start):
         start(timeouts={"no_such_name": 1})
 
 
+def test_a_free_port_is_reserved_for_a_server():
+    address = ("127.0.0.1", free_port())
+    with socket.socket() as other_test_run, pytest.raises(OSError, match="in use"):
+        other_test_run.bind(address)
+    socket.create_server(address).close()
+
+
 # The commands and the response of each change
 
 RUNNING = {"running": True}

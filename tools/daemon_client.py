@@ -8,7 +8,7 @@ import secrets
 import signal
 import socket
 import subprocess
-from collections import namedtuple
+from collections import deque, namedtuple
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
@@ -21,14 +21,24 @@ TIMEOUT_SECONDS = 60
 # `body` is the decoded value if the response is JSON, and otherwise a string.
 Response = namedtuple("Response", ["status", "body", "headers"])
 
+reservations = deque()  # a socket on each of the most recent free ports
+
 
 def free_port():
-    """Return a free port below the range that the kernel uses for outgoing connections."""
-    while True:
-        port = 10000 + secrets.randbelow(20000)
-        with socket.socket() as probe, contextlib.suppress(OSError):
-            probe.bind(("127.0.0.1", port))
-            return port
+    """Return a free port below the range that the kernel uses for outgoing connections.
+
+    The port stays bound, so that a test run in another process does not choose it before the daemon
+    listens. The daemon itself can bind it, because it sets SO_REUSEADDR.
+    """
+    sock = socket.socket()
+    while not (port := sock.getsockname()[1]):
+        with contextlib.suppress(OSError):
+            sock.bind(("127.0.0.1", 10000 + secrets.randbelow(20000)))
+    sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+    reservations.append(sock)
+    if len(reservations) > 20:
+        reservations.popleft().close()
+    return port
 
 
 def spawn_command(command, options, environment, directory):
