@@ -69,7 +69,10 @@ def simulate_load(host, seconds):
         with contextlib.suppress(FileNotFoundError):  # the container has just been destroyed
             configs[vm_id] = {"tags": "", "cores": os.cpu_count(), **host.config(vm_id)}
 
-    host.reports.clear()
+    # The other reports stay until they are replaced, because the daemon may read at any moment.
+    for key in list(host.reports):
+        if key.partition("/")[2] not in (*configs, host.name):  # the container has been stopped
+            del host.reports[key]
     busy_cores = 0
     for vm_id, config in configs.items():
         group = [other for other in configs.values() if other["tags"] == config["tags"]]
