@@ -101,7 +101,14 @@ def launch(fork_server, hosts_directory):
     """
 
     def launch_daemon(
-        stack, nodes=(), host=None, constants=(), broken=(), timeouts=(), command=None, **options
+        stack,
+        nodes=(),
+        host=None,
+        constants=None,
+        broken=None,
+        timeouts=None,
+        command=None,
+        **options,
     ):
         if not host:
             host = Host(tempfile.mkdtemp(dir=hosts_directory), nodes)
@@ -111,12 +118,12 @@ def launch(fork_server, hosts_directory):
             "BACKUP_LOGS": str(host.directory / "vzdump"),
             "POLL_SECONDS": 0.02,
             "TICK_SECONDS": 0.02,
-            **dict(constants),
+            **(constants or {}),
         }
         if command:
             spawn = functools.partial(spawn_command, command)
         else:
-            patches = {"constants": constants, "broken": dict(broken), "timeouts": dict(timeouts)}
+            patches = {"constants": constants, "broken": broken or {}, "timeouts": timeouts or {}}
             spawn = functools.partial(fork_server.spawn, patches, network=options.get("network"))
         return stack.enter_context(contextlib.closing(Daemon(host, spawn, **options)))
 
@@ -161,7 +168,7 @@ class SharedDaemons:
 
 @pytest.fixture(scope="session")
 def shared_daemons(launch):
-    """This depends on `launch` so that pytest closes the daemons before what they need."""
+    """This depends on `launch`, so the daemons end before the fork server and the hosts do."""
     with contextlib.closing(SharedDaemons()) as daemons:
         yield daemons
 
@@ -213,8 +220,8 @@ def cluster(start_shared):
 def cli(fork_server, tmp_path_factory):
     """Run the module with command-line options until it exits."""
 
-    def run_module(*options, constants=(), broken=(), environment=None):
-        patches = {"constants": dict(constants), "broken": dict(broken), "timeouts": {}}
+    def run_module(*options, constants=None, broken=None, environment=None):
+        patches = {"constants": constants or {}, "broken": broken or {}, "timeouts": {}}
         environment = {"PATH": "/none", "CREDENTIALS_DIRECTORY": "/none", **(environment or {})}
         directory = tmp_path_factory.mktemp("cli")
         exit_status = fork_server.spawn(patches, options, environment, directory).wait(60)
@@ -230,6 +237,7 @@ if "--version" in sys.argv:
     sys.exit()
 sys.path.append({directory!r})
 import lxc_autoscale_api as module
+assert hasattr(module, "TICK_SECONDS")
 module.TICK_SECONDS = 0.02
 sys.exit(module.main())
 """
@@ -237,11 +245,11 @@ sys.exit(module.main())
 
 @pytest.fixture(scope="session")
 def quick_module(tmp_path_factory):
-    """A script that stands in for the module where another program, such as install.sh, starts it.
+    """A faster stand-in for the module, for tests in which install.sh, the demo or sh starts it.
 
-    It imports a copy of the module, which Python then compiles only once, and shortens the wait
-    for a stop. It skips `--version`, by which install.sh only checks that the module loads. One
-    test of the installer and one of the demo use the module itself.
+    It imports a copy of the module, so Python caches the bytecode, and it stops sooner. It skips
+    `--version`, which install.sh only runs to see that the module loads. One test of the installer
+    and one of the demo use the real file.
     """
     directory = tmp_path_factory.mktemp("quick")
     shutil.copy(MODULE, directory)
@@ -2174,11 +2182,11 @@ def test_a_connection_is_refused_if_all_others_are_busy(start):
 
 @pytest.fixture
 def full_api(start):
-    """A daemon whose only connection waits for a change."""
+    """A daemon that is at its connection limit."""
     api = start(server={"max_connections": 1})
     api.host.add(104)
     with api.host.hold("set", 104):
-        # This is refused until the connection by which `start` saw the open port has ended.
+        # Retry: the connection with which `start` probed the port may still be open.
         api.background(wait_until, lambda: change(api, "set").status == 200)
         api.host.wait_until_held("set", 104)
         yield api

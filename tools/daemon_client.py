@@ -21,7 +21,8 @@ TIMEOUT_SECONDS = 60
 # `body` is the decoded value if the response is JSON, and otherwise a string.
 Response = namedtuple("Response", ["status", "body", "headers"])
 
-reservations = deque()  # a socket on each of the most recent free ports
+MAX_RESERVATIONS = 20  # more ports than any one test uses
+reservations = deque()  # bound sockets, oldest first
 
 
 def free_port():
@@ -31,12 +32,15 @@ def free_port():
     listens. The daemon itself can bind it, because it sets SO_REUSEADDR.
     """
     sock = socket.socket()
-    while not (port := sock.getsockname()[1]):
+    while True:
+        port = 10000 + secrets.randbelow(20000)
         with contextlib.suppress(OSError):
-            sock.bind(("127.0.0.1", 10000 + secrets.randbelow(20000)))
+            sock.bind(("127.0.0.1", port))
+            break
+    # Only after bind(): with this option, bind() would also accept a port that is reserved.
     sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
     reservations.append(sock)
-    if len(reservations) > 20:
+    if len(reservations) > MAX_RESERVATIONS:
         reservations.popleft().close()
     return port
 

@@ -69,9 +69,9 @@ def simulate_load(host, seconds):
         with contextlib.suppress(FileNotFoundError):  # the container has just been destroyed
             configs[vm_id] = {"tags": "", "cores": os.cpu_count(), **host.config(vm_id)}
 
-    # The other reports stay until they are replaced, because the daemon may read at any moment.
+    # Remove only the reports of stopped containers: the daemon may read the others at any moment.
     for key in list(host.reports):
-        if key.partition("/")[2] not in (*configs, host.name):  # the container has been stopped
+        if key.partition("/")[2] not in (*configs, host.name):
             del host.reports[key]
     busy_cores = 0
     for vm_id, config in configs.items():
