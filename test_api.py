@@ -6,10 +6,9 @@
 The simulated host, its commands and the HTTP client are in tools/. Pure functions, such as the
 parsers, are called directly.
 
-Every test starts with an empty host and, except for the rows of one table, with a new daemon.
-Most use container 104, and 105 for its clone. Successful responses and command lines are compared
-as a whole. Errors and warnings are checked for the facts that they must contain, because their
-wording is not part of the API.
+Every test starts with an empty host and a new daemon. Most use container 104, and 105 for its
+clone. Successful responses and command lines are compared as a whole. Errors and warnings are
+checked for the facts that they must contain, because their wording is not part of the API.
 """
 
 import ast
@@ -49,7 +48,7 @@ import lxc_autoscale_api as module
 import network_namespace
 from daemon_client import KEY, Daemon, free_port, read_response, spawn_command
 from fork_server import ForkServer
-from simulated_commands import CGROUP_FILES, write_file
+from simulated_commands import CGROUP_FILES, read_file, write_file
 from simulated_host import (
     GIB,
     MIB,
@@ -63,10 +62,12 @@ from simulated_host import (
 
 HERE = Path(__file__).resolve().parent
 MODULE = HERE / "lxc_autoscale_api.py"
+RELEASED = [sys.executable, "-IS", MODULE]  # the module as the unit runs it, without patches
 READ_KEY = "read-key-0123456789abcdef"
 OTHER_KEY = "other-key-0123456789abcdef"
 NODES = ("pve1", "pve2", "pve3", "pve4")
 ASYNC = {"Prefer": "respond-async"}
+ONCE = {"Idempotency-Key": "scale-out-17"}
 
 # What install.sh, the lines that it prints, and the README's examples run.
 SHELL_COMMANDS = [
@@ -84,34 +85,20 @@ def fork_server():
         yield server
 
 
-@pytest.fixture(scope="session")
-def hosts_directory():
-    """A directory for the simulated hosts: in memory if possible, because that is quicker."""
-    usable = os.access("/dev/shm", os.W_OK) and not os.statvfs("/dev/shm").f_flag & os.ST_NOEXEC
-    parent = "/dev/shm" if usable else None
-    with tempfile.TemporaryDirectory(prefix="lxc_autoscale_api_test_", dir=parent) as directory:
-        yield directory
+@pytest.fixture
+def start(fork_server):
+    """Start a daemon on a new host. pytest shows its logs if the test fails.
 
-
-@pytest.fixture(scope="session")
-def launch(fork_server, hosts_directory):
-    """Start a daemon, and register its cleanup with an ExitStack.
-
-    Tests use `start` or `start_shared`.
+    Options: `nodes` of a cluster, an existing `host`, a `network` namespace, the `environment`,
+    `constants` of the module, `broken` functions, a `command` to run instead of a patched daemon,
+    and sections of the configuration file, such as `server={"max_connections": 3}`.
     """
+    daemons = []
+    stack = contextlib.ExitStack()
 
-    def launch_daemon(
-        stack,
-        nodes=(),
-        host=None,
-        constants=None,
-        broken=None,
-        timeouts=None,
-        command=None,
-        **options,
-    ):
+    def start_daemon(nodes=(), host=None, constants=None, broken=None, command=None, **options):
         if not host:
-            host = Host(tempfile.mkdtemp(dir=hosts_directory), nodes)
+            host = Host(tempfile.mkdtemp(prefix="lxc_autoscale_api_test_"), nodes)
             stack.callback(shutil.rmtree, host.directory, ignore_errors=True)
         constants = {
             "MEMINFO": str(host.directory / "meminfo"),
@@ -120,30 +107,13 @@ def launch(fork_server, hosts_directory):
             "TICK_SECONDS": 0.02,
             **(constants or {}),
         }
+        assert constants.keys() <= LIMITS.keys(), "a patch must not hide a wrong released value"
         if command:
             spawn = functools.partial(spawn_command, command)
         else:
-            patches = {"constants": constants, "broken": broken or {}, "timeouts": timeouts or {}}
+            patches = {"constants": constants, "broken": broken or {}}
             spawn = functools.partial(fork_server.spawn, patches, network=options.get("network"))
-        return stack.enter_context(contextlib.closing(Daemon(host, spawn, **options)))
-
-    return launch_daemon
-
-
-@pytest.fixture
-def start(launch):
-    """Start a daemon on a new host. pytest shows its logs if the test fails.
-
-    Options: `nodes` of a cluster, an existing `host`, a `network` namespace, the `environment`,
-    `constants` of the module, `broken` functions, `timeouts` of less than a second, a `command` to
-    run instead of a patched daemon, and sections of the configuration file, such as
-    `server={"max_connections": 3}`.
-    """
-    daemons = []
-    stack = contextlib.ExitStack()
-
-    def start_daemon(**options):
-        daemons.append(launch(stack, **options))
+        daemons.append(stack.enter_context(contextlib.closing(Daemon(host, spawn, **options))))
         return daemons[-1]
 
     with stack:
@@ -153,109 +123,29 @@ def start(launch):
             daemon.stop(signal.SIGKILL)  # all of them first, because they may share a host
 
 
-class SharedDaemons:
-    """The daemons that the rows of one test function share."""
-
-    def __init__(self):
-        self.function = None
-        self.by_options = {}
-        self.stack = contextlib.ExitStack()
-
-    def close(self):
-        self.by_options.clear()
-        self.stack.close()
-
-
-@pytest.fixture(scope="session")
-def shared_daemons(launch):
-    """This depends on `launch`, so the daemons end before the fork server and the hosts do."""
-    with contextlib.closing(SharedDaemons()) as daemons:
-        yield daemons
-
-
 @pytest.fixture
-def start_shared(request, launch, shared_daemons):
-    """Like `start`, but the rows of one table share the daemon's process, to save time.
-
-    Each row gets an empty host, and must leave no change unfinished. Metrics, logs, /operations,
-    rate limits, recently used ids and the cached health check still show earlier rows: a table
-    that depends on those, or that stops or reloads the daemon, uses `start`.
-    """
-    if shared_daemons.function is not request.function:
-        shared_daemons.close()
-        shared_daemons.function = request.function
-    daemons = shared_daemons.by_options
-
-    def start_daemon(**options):
-        key = json.dumps(options, sort_keys=True)
-        if key in daemons:
-            daemons[key].host.reset()
-        else:
-            daemons[key] = launch(shared_daemons.stack, **options)
-        return daemons[key]
-
-    failures = request.session.testsfailed
-    yield start_daemon
-    if request.session.testsfailed > failures:
-        for daemon in daemons.values():
-            daemon.print_logs()
-        shared_daemons.close()  # so that one failure does not cause others
-
-
-@pytest.fixture
-def api(start_shared):
+def api(start):
     """A daemon with the default configuration, on a single host."""
-    return start_shared()
+    return start()
 
 
 @pytest.fixture
-def cluster(start_shared):
+def cluster(start):
     """Like `api`, on node pve1 of a cluster of four nodes. pve3 is offline."""
-    daemon = start_shared(nodes=NODES)
+    daemon = start(nodes=NODES)
     daemon.host.set_members(offline=["pve3"])
     return daemon
 
 
-@pytest.fixture(scope="session")
-def cli(fork_server, tmp_path_factory):
-    """Run the module with command-line options until it exits."""
+@pytest.fixture
+def cli(tmp_path):
+    """Run the released file with command-line options. Credentials are in `tmp_path`."""
 
-    def run_module(*options, constants=None, broken=None, environment=None):
-        patches = {"constants": constants or {}, "broken": broken or {}, "timeouts": {}}
-        environment = {"PATH": "/none", "CREDENTIALS_DIRECTORY": "/none", **(environment or {})}
-        directory = tmp_path_factory.mktemp("cli")
-        exit_status = fork_server.spawn(patches, options, environment, directory).wait(60)
-        stdout, stderr = ((directory / name).read_text() for name in ("stdout", "stderr"))
-        return subprocess.CompletedProcess(options, exit_status, stdout, stderr)
+    def run_module(*options):
+        environment = {"PATH": "/none", "CREDENTIALS_DIRECTORY": str(tmp_path)}
+        return run([*RELEASED, *options], env=environment)
 
     return run_module
-
-
-QUICK_MODULE = """\
-import sys
-if "--version" in sys.argv:
-    sys.exit()
-sys.path.append({directory!r})
-import lxc_autoscale_api as module
-assert hasattr(module, "TICK_SECONDS")
-module.TICK_SECONDS = 0.02
-sys.exit(module.main())
-"""
-
-
-@pytest.fixture(scope="session")
-def quick_module(tmp_path_factory):
-    """A faster stand-in for the module, for tests in which install.sh, the demo or sh starts it.
-
-    It imports a copy of the module, so Python caches the bytecode, and it stops sooner. It skips
-    `--version`, which install.sh only runs to see that the module loads. One test of the installer
-    and one of the demo use the real file.
-    """
-    directory = tmp_path_factory.mktemp("quick")
-    shutil.copy(MODULE, directory)
-    path = directory / "quick.py"
-    path.write_text(QUICK_MODULE.format(directory=str(directory)), "utf-8")
-    return path
 
 
 # Helpers
@@ -410,32 +300,47 @@ def static_net(address):
     return f"name=eth0,bridge=vmbr0,gw=192.0.2.1,hwaddr=02:00:00:00:00:01,ip={address}/24,type=veth"
 
 
+def reload_with(api, **sections):
+    """Replace the configuration, and wait until the daemon has reloaded it."""
+    reloads = api.log().count(" INFO reloaded ")
+    api.write_config(**sections)
+    api.reload()
+    wait_until(lambda: api.log().count(" INFO reloaded ") > reloads)
+
+
 def fingerprint(key):
     return hashlib.sha256(key.encode()).hexdigest()[:8]
 
 
-@table(
-    "patches",
-    {
-        "unknown constant": {"constants": {"NO_SUCH_NAME": 1}},
-        "unknown function": {"broken": {"NO_SUCH_NAME": "raise"}},
-    },
-)
-def test_patching_an_unknown_name_is_an_error(cli, patches):
-    result = cli("--version", **patches)
-    assert (result.returncode, result.stdout, result.stderr) == (1, "", Mentions("NO_SUCH_NAME"))
+# The released values of the limits, which other tests make smaller or larger
+
+LIMITS = {
+    "MAX_CLIENTS": 5000,
+    "MAX_OPERATIONS": 1000,
+    "MAX_LOG_LINES": 20000,
+    "FILE_SECONDS": 5,
+    "REPLACE_SECONDS": 0.2,
+    "TURN_SECONDS": 60,
+    "QUEUE_SECONDS": 3600,
+    "SLOW_SECONDS": 30,
+    "STATE_SECONDS": 3,
+    "HA_SECONDS": 300,
+    "CERTIFICATE_SECONDS": 24 * 3600,
+    "HEALTH_SECONDS": 10,
+    "ID_REUSE_SECONDS": 60,
+    "REQUEST_SECONDS": 10,
+    "KEEP_ALIVE_SECONDS": 130,
+    "RESPONSE_SECONDS": 30,
+    "POLL_SECONDS": 1,
+    "TICK_SECONDS": 0.5,
+    "EXIT_SECONDS": 5,
+    "MEMINFO": "/proc/meminfo",
+    "BACKUP_LOGS": "/var/log/vzdump",
+}
 
 
-def test_overriding_an_unknown_timeout_is_an_error(start):
-    with pytest.raises(RuntimeError, match="no_such_name"):
-        start(timeouts={"no_such_name": 1})
-
-
-def test_a_free_port_is_reserved_for_a_server():
-    address = ("127.0.0.1", free_port())
-    with socket.socket() as other_test_run, pytest.raises(OSError, match="in use"):
-        other_test_run.bind(address)
-    socket.create_server(address).close()
+def test_the_limits_that_tests_patch_have_their_documented_values():
+    assert {name: getattr(module, name) for name in LIMITS} == LIMITS
 
 
 # The commands and the response of each change
@@ -480,6 +385,12 @@ CASES = {
     "mount point": Case(
         "resize", {"disk": "mp0"}, {"mp0": "tank:data,mp=/srv,size=4G"},
         ["pct resize 104 mp0 +5G"],
+        GROWN, False,
+    ),
+    "mount point above 9": Case(
+        "resize", {"disk": "mp10", "current_size": 6},
+        {"mp1": "tank:a,mp=/a,size=4G", "mp10": "tank:b,mp=/b,size=6G"},
+        ["pct resize 104 mp10 11G"],
         GROWN, False,
     ),
     "disk options in another order": Case(
@@ -1031,6 +942,13 @@ def test_the_address_of_a_clone_that_is_still_starting_is_in_use(api, address, d
     assert (api.host.is_running(105), api.host.is_running(107)) == (True, data["started"])
 
 
+def test_an_address_of_an_interface_above_9_is_in_use(api):
+    api.host.add(104)
+    api.host.add(106, running=True, net10=static_net("192.0.2.21"))
+    response = change(api, "clone", ip="192.0.2.21/24", gateway="192.0.2.1")
+    assert_success(response, CLONED, {**STOPPED_CLONE, "warnings": [Mentions(106, "192.0.2.21")]})
+
+
 @table(
     "inherited, parameters, warnings",
     {
@@ -1295,6 +1213,7 @@ def test_a_clone_succeeds_if_its_own_thin_pool_has_room(api, parameters, before,
         "local": ("pve1", {}, "pve/data"),
         "remote": ("pve2", {}, "pve/data"),
         "mount point": ("pve1", {"mp0": "second:data,mp=/srv,size=1G"}, "other/more"),
+        "mount point above 9": ("pve1", {"mp10": "second:data,mp=/srv,size=1G"}, "other/more"),
     },
 )
 def test_a_clone_that_fills_its_thin_pool_is_incomplete(cluster, node, disks, pool):
@@ -1584,30 +1503,27 @@ def test_which_lines_make_up_the_configuration(api, lines, cores, swap):
 BACKUP_FINISHED = "INFO: Finished Backup of VM 104 (00:00:35)"
 
 
-# Every row has a time of its own, by which the shared daemon sees that the log has changed.
 @table(
-    "second, running, name, last_line, succeeded",
+    "running, name, last_line, succeeded",
     {
-        "finished": (31, True, "web", BACKUP_FINISHED, True),
-        "finished and stopped": (32, False, "web", BACKUP_FINISHED, True),
-        "failed": (33, True, "web", "ERROR: Backup of VM 104 failed - x", False),
-        "in progress": (34, True, "web", "INFO: creating archive", False),
-        "of an earlier container with this id": (35, False, "old", BACKUP_FINISHED, False),
-        "of a container with a longer name": (36, False, "web-2", BACKUP_FINISHED, False),
+        "finished": (True, "web", BACKUP_FINISHED, True),
+        "finished and stopped": (False, "web", BACKUP_FINISHED, True),
+        "failed": (True, "web", "ERROR: Backup of VM 104 failed - x", False),
+        "in progress": (True, "web", "INFO: creating archive", False),
+        "of an earlier container with this id": (False, "old", BACKUP_FINISHED, False),
+        "of a container with a longer name": (False, "web-2", BACKUP_FINISHED, False),
     },
 )
-def test_only_a_finished_backup_is_the_last_backup(
-    api, second, running, name, last_line, succeeded
-):
+def test_only_a_finished_backup_is_the_last_backup(api, running, name, last_line, succeeded):
     api.host.add(104, hostname="web", running=running)
     log = api.host.directory / "vzdump/lxc-104.log"
     lines = ["INFO: Starting Backup", f"INFO: CT Name: {name}", *["INFO: a"] * 999, last_line]
     log.write_text("\n".join(lines) + "\n")
-    os.utime(log, (9, 1795461000 + second))
+    os.utime(log, (9, 1795461031))
     status = get_data(api, "/resource/vm/status?vm_id=104")
-    assert status["last_backup"] == (f"2026-11-23T19:10:{second}Z" if succeeded else None)
+    assert status["last_backup"] == ("2026-11-23T19:10:31Z" if succeeded else None)
     sample = metrics(api).get('container_last_backup_timestamp_seconds{container_id="104"}')
-    assert sample == (1795461000 + second if succeeded else None)
+    assert sample == (1795461031 if succeeded else None)
 
 
 def machine_uptime():
@@ -1647,10 +1563,57 @@ def test_the_status_of_this_node(api):
 
 
 def test_the_kernels_own_meminfo_is_understood(start):
-    api = start(constants={"MEMINFO": "/proc/meminfo"})
+    api = start(command=RELEASED)
     node = get_data(api, "/resource/node/status?node_name=proxmox")
     assert 0 < node["memory_used"] < node["memory_total"]
     assert 0 < node["disk_used"] <= node["disk_total"]
+
+
+@pytest.fixture
+def mount_namespaces():
+    probe = ["unshare", "-rm", "mount", "-t", "tmpfs", "none", "/run"]
+    if not shutil.which("unshare") or not shutil.which("mount") or run(probe).returncode:
+        pytest.skip("needs mount namespaces")
+
+
+@pytest.fixture
+def start_with_mounts(start, mount_namespaces, tmp_path):
+    """Start the released file in a mount namespace where these paths have this content.
+
+    The content is the text of a file or, for a directory, a dict of relative paths and texts.
+    """
+
+    def start_daemon(mounts, **options):
+        script = ""
+        for number, (target, content) in enumerate(mounts.items()):
+            source = tmp_path / f"mount-{number}"
+            for name, text in (content if isinstance(content, dict) else {"": content}).items():
+                (source / name).parent.mkdir(parents=True, exist_ok=True)
+                (source / name).write_text(text)
+            script += f"{shutil.which('mount')} --bind {source} {target} && "
+        wrapper = [shutil.which("unshare"), "-rm", "sh", "-c", script + 'exec "$@"', "sh"]
+        return start(command=[*wrapper, *RELEASED], **options)
+
+    return start_daemon
+
+
+def test_the_hosts_files_are_read_where_proxmox_has_them(start_with_mounts):
+    hosts = "# 192.0.2.1 proxmox\n192.0.2.2 proxmox-2 a.proxmox\n192.0.2.3 proxmox.lan proxmox\n"
+    version = "sub release {\n    return '9.2';\n}\nsub version {\n    return '9.2.11';\n}\n"
+    backup = f"INFO: CT Name: ct104\n{BACKUP_FINISHED}\n"
+    api = start_with_mounts(
+        {
+            "/etc/hosts": hosts,
+            "/proc/meminfo": "MemTotal: 7168 kB\n",
+            "/usr/share": {"perl5/PVE/pvecfg.pm": version},
+            "/var/log": {"vzdump/lxc-104.log": backup},
+        }
+    )
+    api.host.add(104)
+    node = get_data(api, "/resource/node/status?node_name=proxmox")
+    assert (node["version"], node["memory_total"]) == ("9.2.11", 7)
+    assert get_data(api, "/resource/cluster/status")["nodes"][0]["address"] == "192.0.2.3"
+    assert get_data(api, "/resource/vm/status?vm_id=104")["last_backup"] == TIMESTAMP
 
 
 def test_a_single_host_is_a_quorate_node_without_a_cluster(api):
@@ -1842,6 +1805,7 @@ def test_invalid_json_is_refused_with_its_position(api, body, position):
         "query": ("vm_id=104&snapshot_name=old", None, 200),
         "query and body": ("vm_id=104", {"snapshot_name": "old"}, 200),
         "a missing parameter": ("vm_id=104", b"", 400),
+        "query and body disagree": ("vm_id=105", {"vm_id": 104, "snapshot_name": "old"}, 400),
     },
 )
 def test_a_delete_takes_parameters_from_query_and_body(api, query, body, status):
@@ -2104,8 +2068,8 @@ def test_an_unknown_path_is_named_in_the_error(api, method, path, outcome):
         "half a body": raw_post(JSON_TYPE, LENGTH, body=b"{"),
     },
 )
-def test_an_unfinished_request_times_out(start_shared, data):
-    api = start_shared(constants={"REQUEST_SECONDS": 0.3})
+def test_an_unfinished_request_times_out(start, data):
+    api = start(constants={"REQUEST_SECONDS": 0.3})
     started = time.monotonic()
     assert statuses(api.exchange(data)) == [408]
     assert time.monotonic() - started >= 0.3
@@ -2239,6 +2203,14 @@ def test_a_request_without_a_valid_key_is_unauthorized(api, key):
         "query with parameters": (f"/operations?vm_id=104&api_key={KEY}", {}, 200),
         "bearer token": ("/routes", {"Authorization": f"Bearer {KEY}"}, 200),
         "another scheme": ("/routes", {"Authorization": f"Basic {KEY}"}, 401),
+        "header over bearer": ("/routes", {"X-API-Key": KEY, "Authorization": "Bearer x"}, 200),
+        "wrong header over bearer": (
+            "/routes",
+            {"X-API-Key": "x", "Authorization": f"Bearer {KEY}"},
+            401,
+        ),
+        "bearer over query": ("/routes?api_key=x", {"Authorization": f"Bearer {KEY}"}, 200),
+        "wrong header over query": (f"/routes?api_key={KEY}", {"X-API-Key": "x"}, 401),
     },
 )
 def test_where_a_key_may_be_sent(api, path, headers, status):
@@ -2251,8 +2223,8 @@ def test_some_paths_need_no_key(api, path):
 
 
 @pytest.mark.parametrize("kind", ["start", "destroy"])
-def test_a_read_only_key_reads_but_does_not_change(start_shared, kind):
-    api = start_shared(authentication={"read_only_keys": [READ_KEY]})
+def test_a_read_only_key_reads_but_does_not_change(start, kind):
+    api = start(authentication={"read_only_keys": [READ_KEY]})
     api.host.add(104)
     assert api.get("/snapshot/list?vm_id=104", key=READ_KEY).status == 200
     assert_error(change(api, kind, key=READ_KEY), 403, "nothing_done")
@@ -2311,8 +2283,8 @@ RESTRICTIONS = {
         "too much swap": ("memory", {"memory": 64, "swap": 4097}, 400, "max_memory_mb"),
     },
 )
-def test_the_configuration_can_forbid_a_change(start_shared, kind, parameters, status, setting):
-    api = start_shared(containers=RESTRICTIONS)
+def test_the_configuration_can_forbid_a_change(start, kind, parameters, status, setting):
+    api = start(containers=RESTRICTIONS)
     api.host.add_many([104, 106, 107, 108, 110])
     assert_error(change(api, kind, **parameters), status, "nothing_done", error=Mentions(setting))
     assert api.host.calls() == []
@@ -2327,8 +2299,8 @@ def test_the_configuration_can_forbid_a_change(start_shared, kind, parameters, s
         "memory and swap": ("memory", {"memory": 4096, "swap": 4096}),
     },
 )
-def test_a_change_within_the_restrictions_is_allowed(start_shared, kind, parameters):
-    api = start_shared(containers=RESTRICTIONS)
+def test_a_change_within_the_restrictions_is_allowed(start, kind, parameters):
+    api = start(containers=RESTRICTIONS)
     api.host.add(104)
     api.host.add(110, running=True)
     assert change(api, kind, **parameters).status == 200
@@ -2401,7 +2373,6 @@ def test_the_rate_limits_window_slides(start):
     assert status == 429 or time.monotonic() - admitted[1]["sent"] >= 1
 
 
-# Every row has an address of its own, because the rows share a daemon.
 @table(
     "client, path, key, status",
     {
@@ -2411,14 +2382,13 @@ def test_the_rate_limits_window_slides(start):
         "open metrics": ("192.0.2.4", "/metrics", None, 200),
     },
 )
-def test_which_requests_the_rate_limit_refuses(start_shared, client, path, key, status):
-    api = start_shared(rate_limiting={"max_requests_per_minute": 1})
+def test_which_requests_the_rate_limit_refuses(start, client, path, key, status):
+    api = start(rate_limiting={"max_requests_per_minute": 1})
     first = get_as(api, client, key="wrong")
     assert (first.status, first.headers["X-RateLimit-Remaining"]) == (401, "0")
     assert get_as(api, client, path, key).status == status
 
 
-# Every row has addresses of its own, because the rows share a daemon.
 @table(
     "first, header, second, status",
     {
@@ -2432,14 +2402,21 @@ def test_which_requests_the_rate_limit_refuses(start_shared, client, path, key, 
         "IPv6 in brackets": ("2001:db8:0:4::1", "X-Forwarded-For", "[2001:db8:0:4::1]:47", 429),
     },
 )
-def test_who_counts_as_one_client_behind_a_proxy(start_shared, first, header, second, status):
-    api = start_shared(
+def test_who_counts_as_one_client_behind_a_proxy(start, first, header, second, status):
+    api = start(
         rate_limiting={"max_requests_per_minute": 1, "time_window_seconds": 3600},
         server={"trusted_proxies": ["127.0.0.1", "198.51.100.0/24"]},
     )
     assert get_as(api, first).status == 200
     assert api.get("/routes", headers={header: second}).status == status
     api.wait_for_log(f" {first} GET /routes 200 ", "access_log")
+
+
+def test_x_forwarded_for_overrules_x_real_ip(api):
+    """A proxy that sets only X-Forwarded-For passes on an X-Real-IP that the client made up."""
+    api.get("/routes", headers={"X-Real-IP": "192.0.2.1", "X-Forwarded-For": "192.0.2.2"})
+    api.wait_for_log("GET /routes", "access_log")
+    assert api.log("access_log") == Mentions(" 192.0.2.2 ")
 
 
 def test_no_requests_remain_after_a_reload_has_lowered_the_rate_limit(start):
@@ -2561,9 +2538,9 @@ EXITS_0 = {"exit_status": 0}
 
 
 @pytest.fixture
-def fail_change(start_shared):
+def fail_change(start):
     """Request a change whose pct command fails, and return the response."""
-    api = start_shared(constants={"STATE_SECONDS": 0})
+    api = start(constants={"STATE_SECONDS": 0})
 
     def request(kind, running, stderr, fault):
         api.host.add(104, running=running, snapshots=["old"])
@@ -3159,6 +3136,25 @@ def test_a_change_may_be_queued_before_its_container_is_cloned(start):
     ]
 
 
+def test_a_clone_waits_for_a_pending_change_of_its_new_id(api):
+    api.host.add_many([104, 105])
+    with api.host.hold("destroy", 105):
+        assert change(api, "destroy", 105, headers=ASYNC).status == 202
+        api.host.wait_until_held("destroy", 105)
+        clone = api.background(change, api, "clone")
+        wait_for_states(api, ["waiting", "running"], 105)
+    assert_success(clone.result(), CLONED, STARTED_CLONE)
+
+
+def test_a_clone_does_not_get_an_id_that_a_pending_clone_has_named(api):
+    api.host.add_many([104, 106])
+    with api.host.hold("set", 104):
+        assert change(api, "set", headers=ASYNC).status == 202
+        assert change(api, "clone", new_vm_id=100, headers=ASYNC).status == 202
+        assert clone_with_any_id(api, 106) == 101
+    wait_for_states(api, ["done"], 100)
+
+
 def queue_change(api, kind):
     """Request a change, and return its Future when the daemon has looked for the container."""
     path = api.host.config_path(104) if api.host.exists(104) else api.host.pve / ".vmlist"
@@ -3364,20 +3360,14 @@ def test_a_queued_change_is_cancelled_if_its_client_disconnects(start):
     assert samples_of(api, "scaling_failures_total") == {series: 1}
 
 
-@pytest.fixture
-def idempotent(request):
-    """Headers with an Idempotency-Key that no other test uses."""
-    return {"Idempotency-Key": request.node.name}
-
-
-def test_requests_with_one_idempotency_key_run_once(api, idempotent):
+def test_requests_with_one_idempotency_key_run_once(api):
     api.host.add(104)
     with api.host.hold("resize", 104):
-        requests = [api.background(change, api, "resize", headers=idempotent) for _ in range(2)]
+        requests = [api.background(change, api, "resize", headers=ONCE) for _ in range(2)]
         wait_until(lambda: metrics(api)["api_requests_in_progress"] == 3)
     for request in requests:
         assert_success(request.result(), GROWN)
-    assert_success(change(api, "resize", headers=idempotent), GROWN)
+    assert_success(change(api, "resize", headers=ONCE), GROWN)
     assert api.host.changes() == ["pct resize 104 rootfs +5G"]
 
 
@@ -3385,10 +3375,10 @@ def test_requests_with_one_idempotency_key_run_once(api, idempotent):
     "first, second, parameters",
     {"other parameters": ("set", "set", {"cores": 2}), "other path": ("start", "stop", {})},
 )
-def test_an_idempotency_key_belongs_to_one_request(api, idempotent, first, second, parameters):
+def test_an_idempotency_key_belongs_to_one_request(api, first, second, parameters):
     api.host.add(104)
-    assert change(api, first, headers=idempotent).status == 200
-    response = change(api, second, headers=idempotent, **parameters)
+    assert change(api, first, headers=ONCE).status == 200
+    response = change(api, second, headers=ONCE, **parameters)
     assert_error(response, 409, "nothing_done", error=Mentions("Idempotency-Key"))
     assert len(api.host.changes()) == 1
 
@@ -3401,32 +3391,32 @@ def test_an_idempotency_key_belongs_to_one_request(api, idempotent, first, secon
     },
 )
 def test_a_failed_request_is_repeated_only_if_nothing_was_done(
-    api, idempotent, fault, first_status, second_status, commands
+    api, fault, first_status, second_status, commands
 ):
     api.host.add(104)
     api.host.inject("set", 104, **fault)
-    assert change(api, "set", headers=idempotent).status == first_status
+    assert change(api, "set", headers=ONCE).status == first_status
     api.host.clear_fault("set", 104)
-    assert change(api, "set", headers=idempotent).status == second_status
+    assert change(api, "set", headers=ONCE).status == second_status
     assert api.host.changes() == ["pct set 104 --cores 1"] * commands
 
 
-def test_each_api_key_has_its_own_idempotency_keys(start, idempotent):
+def test_each_api_key_has_its_own_idempotency_keys(start):
     api = start(authentication={"api_keys": [OTHER_KEY]})
     api.host.add(104)
     for key in (KEY, OTHER_KEY, OTHER_KEY):
-        assert change(api, "set", key=key, headers=idempotent).status == 200
+        assert change(api, "set", key=key, headers=ONCE).status == 200
     assert api.host.changes() == ["pct set 104 --cores 1"] * 2
 
 
-def test_an_asynchronous_change_survives_a_repetition_that_disconnects(start, idempotent):
+def test_an_asynchronous_change_survives_a_repetition_that_disconnects(start):
     api = start()
     api.host.add(104)
     with api.host.hold("set", 104):
         assert change(api, "set", cores=3, headers=ASYNC).status == 202
-        assert change(api, "set", headers={**ASYNC, **idempotent}).status == 202
+        assert change(api, "set", headers={**ASYNC, **ONCE}).status == 202
         with api.connect() as sock:
-            api.send(sock, "POST", "/scale/cores", BODY, headers=idempotent)
+            api.send(sock, "POST", "/scale/cores", BODY, headers=ONCE)
             wait_until(lambda: metrics(api)["api_requests_in_progress"] == 2)
     wait_for_states(api, ["done", "done"])
     assert api.host.changes() == ["pct set 104 --cores 3", "pct set 104 --cores 1"]
@@ -3495,14 +3485,14 @@ def test_a_change_waits_for_its_turn_only_so_long(start, constant, states):
     },
 )
 def test_a_change_that_times_out_goes_on(start, setting, slow, patient):
-    api = start(timeouts={setting: 0.2, "read_timeout_seconds": 0.1})
+    api = start(proxmox={setting: 2, "read_timeout_seconds": 1})
     api.host.add_many([104, 105], running=True)
     with api.host.hold(slow, 104), api.host.hold(patient, 105):
         other = api.background(change, api, patient, 105)
         api.host.wait_until_held(patient, 105)
         started = time.monotonic()
         response = change(api, slow)
-        assert time.monotonic() - started >= 0.2
+        assert time.monotonic() - started >= 2
         (operation,) = operations(api)
         assert_error(response, 504, "running", operation=operation["id"])
     (operation,) = wait_for_states(api, ["done"])
@@ -3968,7 +3958,7 @@ def test_one_failed_read_does_not_fail_a_change_that_has_begun(cluster):
 
 
 def test_a_read_that_hangs_on_another_node_times_out(start):
-    api = start(nodes=NODES, timeouts={"read_timeout_seconds": 0.2})
+    api = start(nodes=NODES, proxmox={"read_timeout_seconds": 1})
     api.host.add(104, node="pve2")
     with api.host.hold("ssh", "pve2"):
         assert_error(change(api, "set"), 503, "nothing_done", error=Mentions("pve2"))
@@ -4212,7 +4202,7 @@ def test_the_metric_of_open_files_is_exact(api):
 
 def test_the_metrics_of_the_process(start):
     started = time.time()
-    api = start(command=[sys.executable, "-IS", MODULE])  # a fork has the fork server's start time
+    api = start(command=RELEASED)  # a fork has the fork server's start time
     resource.prlimit(api.process.pid, resource.RLIMIT_NOFILE, (200, 250))
     samples = samples_of(api, "process_")
     assert started <= samples.pop("process_start_time_seconds") <= time.time()
@@ -4385,23 +4375,16 @@ logging:
 
 
 @pytest.fixture
-def check_config(monkeypatch, capsys, tmp_path):
-    """Run --check-config on a string or bytes. In the output, FILE replaces the file's path.
-
-    It calls `main` in this process, which is much faster than `cli`. Credentials are in `tmp_path`.
-    """
+def check_config(cli, tmp_path):
+    """Run --check-config on a string or bytes. In the output, FILE replaces the file's path."""
     path = tmp_path / "api.yaml"
-    monkeypatch.setenv("CREDENTIALS_DIRECTORY", str(tmp_path))
-    monkeypatch.setattr(module, "config", module.config)  # `main` replaces it
 
     def check(content):
         write_file(path, content)
-        with monkeypatch.context() as patch, pytest.raises(SystemExit) as ended:
-            patch.setattr(sys, "argv", [MODULE.name, "--check-config", "--config", str(path)])
-            patch.setattr(os, "_exit", sys.exit)
-            sys.exit(module.main())
-        stdout, stderr = (text.replace(str(path), "FILE") for text in capsys.readouterr())
-        return subprocess.CompletedProcess([], ended.value.code, stdout, stderr)
+        result = cli("--check-config", "--config", path)
+        result.stdout = result.stdout.replace(str(path), "FILE")
+        result.stderr = result.stderr.replace(str(path), "FILE")
+        return result
 
     return check
 
@@ -4486,12 +4469,11 @@ proxmox:
         "empty": ("", 1),
     },
 )
-def test_a_reload_of_a_bad_file_logs_the_line_and_changes_nothing(start_shared, text, line):
-    api = start_shared(logging={"log_level": "CRITICAL"})  # this does not affect the error log
-    logged = len(api.log("error_log"))
+def test_a_reload_of_a_bad_file_logs_the_line_and_changes_nothing(start, text, line):
+    api = start(logging={"log_level": "CRITICAL"})  # this does not affect the error log
     write_file(api.config_path, text)
     api.reload()
-    wait_until(lambda: f"{api.config_path}:{line}: " in api.log("error_log")[logged:])
+    wait_until(lambda: f"{api.config_path}:{line}: " in api.log("error_log"))
     assert api.get("/routes").status == 200
     assert api.get("/routes", key=KEY_A).status == 401
 
@@ -4507,6 +4489,26 @@ def test_a_reload_applies_the_new_file_and_keeps_connections(start):
         assert_error(change(api, "set", key=OTHER_KEY), 403, "nothing_done")
         api.send(sock, "GET", "/routes", key=OTHER_KEY)
         assert read_response(sock).status == 200
+
+
+def test_a_reload_keeps_no_value_of_the_old_file(start, tmp_path):
+    api = start(
+        nodes=NODES,
+        server={"trusted_proxies": ["192.0.2.1"]},
+        authentication={"read_only_keys": [READ_KEY], "metrics": "key"},
+        rate_limiting={"max_requests_per_minute": 7},
+        containers={"protected": [104]},
+        proxmox={"cluster": "off"},
+    )
+    api.host.add(104, node="pve2")
+    assert api.get("/routes", key=READ_KEY).status == 200
+    assert get_as(api, "192.0.2.7").headers["X-RateLimit-Limit"] is None
+    reload_with(api, logging={"access_log": str(tmp_path / "new.log")})
+    assert api.get("/routes", key=READ_KEY).status == 401
+    assert api.get("/metrics", key=None).status == 200
+    assert get_as(api, "192.0.2.7").headers["X-RateLimit-Limit"] == "120"
+    assert change(api, "set").status == 200
+    wait_until(lambda: "/scale/cores" in read_file(tmp_path / "new.log", ""))
 
 
 def test_a_reload_that_hangs_blocks_neither_requests_nor_a_stop(start):
@@ -4727,6 +4729,11 @@ def tls_client(api, *certificates):
     return api.client(tls=context)
 
 
+def served_name(client):
+    with client.connect() as sock:
+        return sock.getpeercert()["subject"][0][0][1]
+
+
 def test_one_port_serves_tls_and_plain_http_for_this_host(start, certificate):
     api = start(server=tls_settings(certificate))
     api.host.add(104)
@@ -4744,21 +4751,31 @@ def test_a_renewed_certificate_is_used_for_new_connections(start, certificate, t
     renewed = make_certificate(tmp_path, "renewed")
     client = tls_client(api, certificate, renewed)
 
-    def served_name():
-        with client.connect() as sock:
-            return sock.getpeercert()["subject"][0][0][1]
-
     with open_keep_alive(client) as old_connection:
         os.unlink(certificate.key)
         wait_until(lambda: api.log("error_log") == Mentions("certificate"))
         os.mkfifo(certificate.key)  # as if /etc/pve hung for a while
         api.wait_for_log("pve-cluster", "error_log")
-        assert served_name() == "localhost"
+        assert served_name(client) == "localhost"
         os.rename(renewed.pem, certificate.pem)
         os.rename(renewed.key, certificate.key)
-        wait_until(lambda: served_name() == "renewed")
+        wait_until(lambda: served_name(client) == "renewed")
         client.send(old_connection, "GET", "/routes")
         assert read_response(old_connection).status == 200
+
+
+def test_a_reload_replaces_the_certificate_and_can_turn_tls_off(start, certificate, tmp_path):
+    api = start(server=tls_settings(certificate))
+    renewed = make_certificate(tmp_path, "renewed")
+    client = tls_client(api, certificate, renewed)
+    os.rename(renewed.pem, certificate.pem)
+    os.rename(renewed.key, certificate.key)
+    assert served_name(client) == "localhost"
+    reload_with(api, server=tls_settings(certificate))
+    assert served_name(client) == "renewed"
+    reload_with(api)
+    with pytest.raises(OSError):
+        served_name(client)
 
 
 def test_the_health_option_prints_an_https_address(start, certificate, cli):
@@ -4792,7 +4809,7 @@ def test_an_unusable_certificate_is_a_configuration_error(check_config, tmp_path
 def test_a_certificate_that_hangs_lets_systemd_try_again(cli, certificate, tmp_path):
     make_hang(Path(certificate.pem))
     (tmp_path / "api.yaml").write_text(tls_config(*certificate))
-    result = cli("--config", tmp_path / "api.yaml", constants={"FILE_SECONDS": 0.1})
+    result = cli("--config", tmp_path / "api.yaml")
     assert result.returncode == 1
     assert "Traceback" not in result.stderr
 
@@ -4865,7 +4882,6 @@ def test_the_watchdog_starves_if_no_connection_is_accepted(start, systemd):
             systemd.receive(seconds=0.5)
 
 
-@needs("unshare", "mount")
 @table(
     "setup, exit_status",
     {
@@ -4874,11 +4890,9 @@ def test_the_watchdog_starves_if_no_connection_is_accepted(start, systemd):
         "mounted": ("mkdir /etc/pve/local && cp localhost.* /etc/pve/local", 0),
     },
 )
-@pytest.mark.usefixtures("certificate")
-def test_at_boot_the_certificate_may_appear_late(tmp_path, quick_module, setup, exit_status):
+@pytest.mark.usefixtures("certificate", "mount_namespaces")
+def test_at_boot_the_certificate_may_appear_late(tmp_path, setup, exit_status):
     """The certificate is in /etc/pve, and the key is the service's credential."""
-    if run(["unshare", "-rm", "mount", "-t", "tmpfs", "none", "/run"]).returncode:
-        pytest.skip("needs mount namespaces")
     (tmp_path / "api.yaml").write_text(
         "server:\n"
         "  tls_certificate: /etc/pve/local/localhost.pem\n"
@@ -4894,7 +4908,7 @@ def test_at_boot_the_certificate_may_appear_late(tmp_path, quick_module, setup, 
         unset CREDENTIALS_DIRECTORY
         PATH=/none "$@" --check-config --config api.yaml >&2 && echo 0 || echo $?
     """
-    command = ["unshare", "-rm", "sh", "-c", script, "sh", sys.executable, "-IS", quick_module]
+    command = ["unshare", "-rm", "sh", "-c", script, "sh", *RELEASED]
     result = run(command, cwd=tmp_path)
     assert result.stdout == f"{exit_status}\n", result.stderr
     assert "Traceback" not in result.stderr
@@ -5709,7 +5723,7 @@ def test_a_random_yaml_value_that_is_accepted_means_the_same_in_pyyaml():
     assert accepted > 500
 
 
-def test_long_wrong_lines_are_refused_in_linear_time(cli, tmp_path):
+def test_long_wrong_lines_are_refused_in_linear_time(check_config):
     """In quadratic time, one of these lines takes so many minutes that `cli` gives up."""
     lines = [
         "  a: a{} :",
@@ -5720,10 +5734,7 @@ def test_long_wrong_lines_are_refused_in_linear_time(cli, tmp_path):
         "  f{} 1",
         "{} g",
     ]
-    path = tmp_path / "api.yaml"
-    path.write_text(MINIMAL_CONFIG + "\n".join(line.format(" " * 100000) for line in lines))
-    result = cli("--check-config", "--config", path)
-    result.stderr = result.stderr.replace(str(path), "FILE")
+    result = check_config(MINIMAL_CONFIG + "\n".join(line.format(" " * 100000) for line in lines))
     assert refused_lines(result) == [3, 4, 5, 6, 7, 8, 9]
 
 
@@ -6000,12 +6011,8 @@ def running_demo(directory, command):
 
 
 @pytest.fixture
-def demo(tmp_path, quick_module):
-    """A demo whose daemon is another executable, for a quick start and stop."""
-    daemon = shlex.join([PYTHON, "-I", str(quick_module)])
-    write_script(tmp_path / "daemon", f'#!/bin/sh\necho other executable\nexec {daemon} "$@"\n')
-    command = [PYTHON, "-S", HERE / "tools/demo.py", "--daemon", tmp_path / "daemon"]
-    with running_demo(tmp_path, command) as running:
+def demo(tmp_path):
+    with running_demo(tmp_path, DEMO_COMMAND) as running:
         yield running
 
 
@@ -6019,9 +6026,13 @@ def test_the_demo_prints_help():
 
 
 @needs("curl")
-def test_the_demo_can_run_another_executable(demo):
-    assert "other executable\n" in demo.output()
-    assert demo.run_example("/health/check")["status"] == "healthy"
+def test_the_demo_can_run_another_executable(tmp_path):
+    daemon = shlex.join([PYTHON, "-I", str(MODULE)])
+    write_script(tmp_path / "daemon", f'#!/bin/sh\necho other executable\nexec {daemon} "$@"\n')
+    command = [PYTHON, "-S", HERE / "tools/demo.py", "--daemon", tmp_path / "daemon"]
+    with running_demo(tmp_path, command) as demo:
+        assert "other executable\n" in demo.output()
+        assert demo.run_example("/health/check")["status"] == "healthy"
 
 
 @needs("curl")
@@ -6106,16 +6117,15 @@ case $1 in restart | disable) exec {SIMULATED_SYSTEMCTL} "$1" ;; esac
 class Installer:
     """Runs install.sh from a copy of the project, and installs below `root`."""
 
-    def __init__(self, directory, module_path):
+    def __init__(self, directory):
         self.directory = directory
         self.root = directory / "root"
         self.source = directory / "source"
         self.port = free_port()
         self.root.mkdir()
         self.source.mkdir()
-        for name in ("install.sh", f"{NAME}.service", f"{NAME}.yaml"):
+        for name in ("install.sh", f"{NAME}.py", f"{NAME}.service", f"{NAME}.yaml"):
             shutil.copy(HERE / name, self.source)
-        shutil.copy(module_path, self.source / MODULE.name)
         (self.source / "install.sh").chmod(0o644)  # as after a download
         self.edit(f"{NAME}.yaml", r"\bport: 5000", f"port: {self.port}")
         self.edit(f"{NAME}.yaml", 'host: "0.0.0.0"', 'host: "127.0.0.1"')
@@ -6198,13 +6208,12 @@ class Installer:
 
 
 @pytest.fixture
-def installer(tmp_path, quick_module):
-    with contextlib.closing(Installer(tmp_path, quick_module)) as installer:
+def installer(tmp_path):
+    with contextlib.closing(Installer(tmp_path)) as installer:
         yield installer
 
 
 def test_a_new_installation_gets_a_private_key_and_is_started(installer):
-    shutil.copy(MODULE, installer.source)  # the module as it is released
     output = installer.succeed()
     files = installer.files()
     assert set(files) == {PROGRAM, UNIT, CONFIG_FILE, LOGROTATE}

@@ -2,7 +2,6 @@
 
 import sys
 import threading
-from dataclasses import replace
 from pathlib import Path
 
 sys.path.append(str(Path(__file__).resolve().parent.parent))
@@ -18,23 +17,11 @@ def hang(*args, **kwargs):
     threading.Event().wait()
 
 
-def override_timeouts(timeouts):
-    """Let these settings of the `proxmox` section be shorter than a configuration file allows."""
-    read_config = module.read_config
-
-    def read_and_override(path):
-        config = read_config(path)
-        return replace(config, proxmox=replace(config.proxmox, **timeouts))
-
-    module.read_config = read_and_override
-
-
 def run(patches, options):
     """Run the module with command-line options, and return the argument for `sys.exit`.
 
-    `patches` is like {"constants": {"MAX_QUEUE": 3}, "broken": {"dispatch": "raise"},
-    "timeouts": {"read_timeout_seconds": 0.2}}. A name that the module does not have is an error, so
-    a renamed limit cannot disable a test.
+    `patches` is like {"constants": {"MAX_QUEUE": 3}, "broken": {"dispatch": "raise"}}. A name that
+    the module does not have is an error, so a renamed limit cannot disable a test.
     """
     for name, value in patches["constants"].items():
         if not name.isupper() or not hasattr(module, name):
@@ -44,7 +31,5 @@ def run(patches, options):
         if not callable(getattr(module, name, None)):
             return f"cannot patch {name}: the module has no such function"
         setattr(module, name, {"raise": raise_error, "hang": hang}[behaviour])
-    if patches["timeouts"]:
-        override_timeouts(patches["timeouts"])
     sys.argv = [module.__file__, *options]
     return module.main()

@@ -169,13 +169,6 @@ class Host:
         commands.write_vmlist(self.directory)
         self.reports = {}
 
-    def reset(self):
-        """Return to the initial state: no containers, no faults, and no calls."""
-        self.finish_commands()
-        for name in ("pve", "cgroup", "faults", "holds", "state", "vzdump"):
-            shutil.rmtree(self.directory / name)
-        self._create_state()
-
     def finish_commands(self):
         """Release all held commands, and wait until no simulated command is running."""
         for hold in (self.directory / "holds").iterdir():
