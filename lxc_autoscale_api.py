@@ -99,6 +99,7 @@ MAX_LOG_LINES = 20000  # log lines that wait to be written
 
 FILE_SECONDS = 5  # for Proxmox's files to be read
 REPLACE_SECONDS = 0.2  # for a file that Proxmox replaces to be there again
+OUTAGE_SECONDS = 30  # for /etc/pve or a node to be back, if a change has begun
 REPORT_SECONDS = 60  # after which a node's report is too old; one comes every 10 s
 TURN_SECONDS = 60  # for an operation to wait for its turn
 QUEUE_SECONDS = 3600  # the same, if its client does not wait (202)
@@ -270,7 +271,7 @@ def set_cores(change: Change, vm_id: int, cores: int) -> None:
 @endpoint("POST", "/scale/ram", "Memory set to {memory} MB for VM {vm_id}", scales="ram")
 def set_memory(change: Change, vm_id: int, memory: int, swap: int | None = None) -> None:
     """Set a container's memory limit and optionally its swap, in MB."""
-    refuse_to_kill(change.ct, memory * MIB, change.ct.conf.swap if swap is None else swap * MIB)
+    refuse_to_kill(change.ct, memory * MIB, None if swap is None else swap * MIB)
     node_memory = memory_of(change.node)
     change.pct(SET_LIVE if change.ct.runs else SET, memory=memory, swap=swap)
     if node_memory and node_memory < memory * MIB:
@@ -285,29 +286,41 @@ def warn_of_raw_lines(change: Change, name: str) -> None:
             change.warn(f"VM {change.vm_id} has a raw line that overrides this: {key}: {value}")
 
 
-def refuse_to_kill(ct: Container, memory: int, swap: int) -> None:
+def refuse_to_kill(ct: Container, memory: int, swap: int | None) -> None:
     """Refuse less memory or swap than a container uses: the kernel would kill its processes."""
-    if not ct.runs or (memory >= ct.conf.memory and swap >= ct.conf.swap):
+    if not ct.runs:
         return
-    files = [f"{cgroup(ct.vm_id)}/memory.{name}" for name in ("current", "stat", "swap.current")]
-    current, stat, swapped, meminfo = fetch_files(ct.node, [*files, MEMINFO])
+    names = "max", "swap.max", "current", "swap.current", "stat"
+    files = [*(f"{cgroup(ct.vm_id)}/memory.{name}" for name in names), MEMINFO, SWAPPINESS]
+    memory_max, swap_max, current, swapped, stat, meminfo, swappiness = fetch_files(ct.node, files)
+    # A raw line may have set other limits than the configuration's.
+    swap_limit = parse_limit(swap_max, ct.conf.swap)
+    if memory >= parse_limit(memory_max, ct.conf.memory) and (swap is None or swap >= swap_limit):
+        return
     if not current or not stat:
         raise ApiError(
             409, f"The memory usage of VM {ct.vm_id} is unknown; stop it to lower a limit"
         )
     sizes = parse_counters(stat)
-    # Before it kills, the kernel reclaims the page cache (but not tmpfs) and its own caches.
-    used = int(current) - sizes["file"] + sizes["shmem"] - sizes["slab_reclaimable"]
+    # Before it kills, the kernel drops caches. It cannot drop tmpfs or locked pages.
+    used = int(current) - sizes["active_file"] - sizes["inactive_file"] - sizes["slab_reclaimable"]
     swapped_out = int(swapped or 0)
-    # It can use the swap that it already has, and what is free on the node.
-    on_node = swapped_out + parse_counters(meminfo)["SwapFree"] * 1024
-    if used + swapped_out > memory + min(swap, on_node):
-        usage = f"VM {ct.vm_id} uses {used // MIB} MB of memory and {swapped_out // MIB} MB of swap"
+    # It can keep the swap that it has. It gets what is free on the node, if that swaps at all.
+    free = parse_counters(meminfo)["SwapFree"] * 1024 if int(swappiness or 0) else 0
+    on_node = swapped_out + free
+    swap = int(min(ct.conf.swap, swap_limit)) if swap is None else swap
+    if sizes["unevictable"] > memory:
+        cause = f"VM {ct.vm_id} has locked {sizes['unevictable'] // MIB} MB in memory"
+        limits = f"{memory // MIB} MB"
+    elif used + swapped_out > memory + min(swap, on_node):
+        cause = f"VM {ct.vm_id} uses {used // MIB} MB of memory and {swapped_out // MIB} MB of swap"
         limits = f"{memory // MIB} MB of memory and {swap // MIB} MB of swap"
         if on_node < swap:
             available = f"only {on_node // MIB} MB of swap" if on_node else "no swap"
             limits += f" (but its node has {available} available)"
-        raise ApiError(409, f"{usage}; with {limits}, the kernel would kill its processes")
+    else:
+        return
+    raise ApiError(409, f"{cause}; with {limits}, the kernel would kill its processes")
 
 
 @endpoint(
@@ -320,6 +333,8 @@ def grow_disk(
     change: Change, vm_id: int, disk_size: int, disk: str = "rootfs", current_size: float = 0
 ) -> None:
     """Grow a container's disk by disk_size GB."""
+    if change.ct.conf.flag("template"):  # pct would grow its read-only volume, and then fail
+        raise ApiError(409, f"VM {vm_id} is a template, whose disks cannot grow")
     before = change.ct.conf.size(disk)
     if not before:
         way_out = f"if it is a volume without size=, run: pct rescan --vmid {vm_id}"
@@ -331,17 +346,35 @@ def grow_disk(
     new_size = f"+{disk_size}G"
     if current_size:  # an absolute size: a repeated request cannot grow it twice
         new_size = f"{wanted // 1024}K" if wanted % GIB else f"{wanted // GIB}G"
-    try:
-        step = change.pct(RESIZE, disk, new_size)
-    except ApiError as error:
-        if "already at specified size" in error.message:  # an earlier resize was interrupted
-            change.repairs.append(f"pct resize {vm_id} {disk} +1G")
-        raise
-    if any(re.search(NOT_GROWN, line) for line in step.out + step.err):
-        message = f"The volume {disk} of VM {vm_id} has grown, but its file system has not"
-        raise ApiError(500, message, details=step.printed)
-    if (change.fetch_now()[vm_id].conf.size(disk) or 0) < wanted:
-        raise ApiError(500, f"pct exited 0, but {disk} of VM {vm_id} has not grown", step.printed)
+    change.run(RESIZE, [str(vm_id), disk, new_size], verify=partial(verify_resize, change, disk))
+    with suppress(ApiError):  # the disk has grown, so a failed check is no error
+        storage = change.ct.conf.disks[disk].storage
+        pool = thin_pools().get(storage or "")
+        space = fetch_thin_space(change.node, pool) if pool else None
+        if space and space.free < disk_size * GIB:
+            left = f"storage '{storage}' has only {in_unit(space.free, GIB)} GB left"
+            change.warn(f"The disk has grown by {disk_size} GB, but {left}")
+
+
+def verify_resize(change: Change, disk: str, step: Step) -> str | None:
+    """Return what went wrong, unless there is evidence that volume and file system have grown.
+
+    pct resize exits 0 even if its task fails, and some hosts print on stderr at every call.
+    """
+    vm_id, old = change.vm_id, change.ct.conf.disks[disk]
+    finish = f"pct resize {vm_id} {disk} +1G"  # every resize also grows the file system
+    error = step.err[-1] if step.err else ""
+    if "already at specified size" in error:  # an earlier resize was interrupted
+        change.repairs.append(finish)
+    if step.exit or (re.search(EARLY_CHECK, error) and not step.says(GROWN)):
+        return error  # if the size has changed, somebody else has changed it
+    if change.fetch_now()[vm_id].conf.size(disk) == old.size:
+        return error or f"pct exited 0, but {disk} of VM {vm_id} has not grown"
+    is_subvolume = re.search("[:/]subvol-", old.volume)  # on ZFS, the new size is the last step
+    if not step.says(NOT_GROWN) and (step.says(GROWN) or not error or is_subvolume):
+        return None
+    change.repairs.append(finish)
+    return f"The volume {disk} of VM {vm_id} has grown, but its file system has not"
 
 
 @endpoint(
@@ -363,14 +396,24 @@ def create_snapshot(change: Change, vm_id: int, snapshot_name: str, description:
 )
 def roll_back(change: Change, vm_id: int, snapshot_name: str) -> None:
     """Roll back to a snapshot. A running container is stopped and started again."""
-    if snapshot_name not in change.ct.snapshots():
+    ct, snapshot = change.ct, change.ct.snapshots().get(snapshot_name)
+    if not snapshot:
         raise ApiError(404, f"VM {vm_id} has no snapshot '{snapshot_name}'")
-    with stopped_by_ha(change, snapshot_name):
-        if change.ct.runs:  # pct starts it, so that happens even if the daemon is killed meanwhile
-            step = change.pct(ROLLBACK_AND_START, snapshot_name, start=True)
-            wait_until(change, vm_id, True, step)
-        else:
-            change.pct(ROLLBACK, snapshot_name)
+    ha = ha_state(vm_id)
+    if ha and (ct.runs or "started" in (ha.wanted, ha.state)):
+        roll_back_under_ha(change, ha, snapshot_name)
+    elif ct.runs:  # pct starts it, so that happens even if the daemon is killed meanwhile
+        wait_until(change, vm_id, True, change.pct(ROLLBACK_AND_START, snapshot_name, start=True))
+    else:
+        change.pct(ROLLBACK, snapshot_name)
+    for name, old, new in (
+        ("cores", ct.conf.cores or "unlimited", snapshot.cores or "unlimited"),
+        ("memory", f"{ct.conf.memory // MIB} MB", f"{snapshot.memory // MIB} MB"),
+        ("swap", f"{ct.conf.swap // MIB} MB", f"{snapshot.swap // MIB} MB"),
+        ("protection", int(ct.conf.flag("protection")), int(snapshot.flag("protection"))),
+    ):
+        if old != new:
+            change.warn(f"The rollback has changed {name} of VM {vm_id} from {old} to {new}")
 
 
 @endpoint(
@@ -425,9 +468,11 @@ def clone(
         raise ApiError(409, f"VM {vm_id} has no net0, so ip cannot be set")
     if source.runs and full is False:
         raise ApiError(409, f"VM {vm_id} is running, so only a full clone is possible")
-    needs = space_for(source, storage) if full or not source.conf.flag("template") else {}
-    if too_small := find_full_pool(change, needs):
-        raise ApiError(409, f"VM {vm_id} does not fit on storage '{too_small}', which is too full")
+    pools = thin_pools() if full or not source.conf.flag("template") else {}
+    needs = fetch_space_for(source, storage, pools)
+    if too_full := find_full_pool(change, pools, needs):
+        hint = f"if it has deleted much data, first run: pct fstrim {vm_id}"
+        raise ApiError(409, f"VM {vm_id} does not fit on storage '{too_full}'; {hint}")
     with snapshot_if_running(change) as snapshot:
         step = change.pct(
             CLONE,
@@ -438,10 +483,11 @@ def clone(
             snapname=snapshot,
         )
     # If a thin pool fills up, pct may exit 0 although files are missing or corrupt.
-    if find_full_pool(change, dict.fromkeys(needs, 0)) or "/etc not present in CT" in step.printed:
+    is_full = change.read(find_full_pool, change, pools, dict.fromkeys(needs, 0))
+    if is_full or "/etc not present in CT" in step.printed:
         message = f"The clone {new_vm_id} is corrupt, because its storage has filled up"
         raise ApiError(500, message, step.printed)
-    warn_of_inherited_settings(change, new_vm_id)
+    warn_of_inherited_settings(change, new_vm_id, ip)
     if ip:
         set_address(change, new_vm_id, ip, gateway)
     started = start is not False and start_clone(change, new_vm_id, force=bool(start))
@@ -465,31 +511,34 @@ def free_ids() -> Iterator[int]:
     return (vm_id for vm_id in ids if vm_id not in taken)
 
 
-def space_for(ct: Container, storage: str | None) -> dict[str, int]:
-    """Return the storages to which a copy's disks go, and how many bytes each needs at least."""
-    report = reports().containers.get(ct.vm_id)
-    needs: dict[str, int] = defaultdict(int)
-    for name, disk in ct.conf.disks.items():
-        if disk.storage:
-            # Proxmox reports the usage of the root disk only.
-            used = report.usage.disk_used if report and name == "rootfs" else None
-            needs[storage or disk.storage] += used or 0
-    return needs
-
-
-def find_full_pool(change: Change, needs: dict[str, int]) -> str | None:
-    """Return an LVM-thin storage that has no room for so many bytes, if there is one.
+def fetch_space_for(ct: Container, storage: str | None, pools: dict[str, str]) -> dict[str, float]:
+    """Return the thin storages to which a copy's disks go, and the bytes that each needs at least.
 
     Only these can fill up unnoticed: other storages refuse what does not fit.
     """
-    for (kind, storage), options in storages().items():
-        if kind == "lvmthin" and storage in needs:
-            pool = f"{options.get('vgname')}/{options.get('thinpool')}"
-            free = fetch_free_bytes(change.node, pool)
-            if free is None:
-                change.warn(f"Could not check with lvs whether storage '{storage}' is full")
-            elif free <= needs[storage]:
-                return storage
+    report = reports().containers.get(ct.vm_id)
+    needs: dict[str, float] = defaultdict(int)
+    for name, disk in ct.conf.disks.items():
+        if not disk.storage or (storage or disk.storage) not in pools:
+            continue
+        # Proxmox reports only the root disk of a running container. lvs also counts deleted data.
+        used: float | None = report.usage.disk_used if report and name == "rootfs" else None
+        if not used and disk.storage in pools:
+            group, volume = pools[disk.storage].partition("/")[0], disk.volume.partition(":")[2]
+            space = fetch_thin_space(ct.node, f"{group}/{volume}")
+            used = space.used if space else None
+        needs[storage or disk.storage] += used or 0
+    return needs
+
+
+def find_full_pool(change: Change, pools: dict[str, str], needs: dict[str, float]) -> str | None:
+    """Return a thin storage that has no room for so many bytes, if there is one."""
+    for storage, size in needs.items():
+        space = fetch_thin_space(change.node, pools[storage])
+        if space is None:
+            change.warn(f"Could not check with lvs whether storage '{storage}' is full")
+        elif space.free <= size:
+            return storage
     return None
 
 
@@ -511,10 +560,11 @@ def snapshot_if_running(change: Change) -> Iterator[str | None]:
             deleted = change.pct(DELSNAPSHOT, name)
             change.forget(created, deleted)
         except ApiError as error:
-            change.warnings += [error.message, *change.advice(change.fetch_now())]
+            change.warn(error.message)
+            change.repairs.append(f"pct delsnapshot {change.vm_id} {name}")
 
 
-def warn_of_inherited_settings(change: Change, clone_id: int) -> None:
+def warn_of_inherited_settings(change: Change, clone_id: int, ip: str) -> None:
     conf = change.ct.conf
     if conf.flag("protection"):
         change.warn(f"VM {clone_id} is protected like its source, so it cannot be deleted")
@@ -523,6 +573,10 @@ def warn_of_inherited_settings(change: Change, clone_id: int) -> None:
         source = re.match(r"/(?!(dev|proc|sys)[/\s])\S*", value)
         if key == "lxc.mount.entry" and source:
             change.warn(f"VM {clone_id} shares {source[0]} on the host with its source ({key})")
+    with suppress(ApiError):  # pct copies the firewall, too
+        rules = read_pve(f"firewall/{clone_id}.fw", may_wait=False) if ip == "dhcp" else ""
+        if re.search(r"(?im)^[ \t]*\[ipset +ipfilter-net0\]", rules):
+            change.warn(f"VM {clone_id} has its source's ipfilter-net0, which blocks a new address")
 
 
 def set_address(change: Change, vm_id: int, ip: str, gateway: str) -> None:
@@ -563,7 +617,9 @@ def start_clone(change: Change, vm_id: int, force: bool) -> bool:
     claims = {address: starting.setdefault(address, vm_id) for address in addresses}
     try:
         rivals = ((other, address) for address, other in claims.items() if other != vm_id)
-        conflict = None if force else next(rivals, None) or find_running_with(addresses, vm_id)
+        conflict = None
+        if addresses and not force:
+            conflict = next(rivals, None) or change.read(find_running_with, addresses, vm_id)
         if conflict:
             other, address = conflict
             change.warn(
@@ -627,10 +683,9 @@ def shut_down_container(change: Change, vm_id: int, timeout: int = 60) -> None:
 def reboot_container(change: Change, vm_id: int, timeout: int = 60) -> None:
     """Reboot a container, with a hard stop if it is still running after the timeout."""
     change.ct.refuse_if_locked(harmless="mounted")  # pct would stop it, and then fail to start it
-    if change.ct.runs:
-        refuse_if_ha_stops_it(vm_id, ha_state(vm_id))
-    step = change.pct(REBOOT, timeout=timeout)
-    wait_until(change, vm_id, True, step)
+    if change.ct.runs and (ha := ha_state(vm_id)):
+        refuse_restart_under_ha(change.ct, ha, harmless="mounted")
+    wait_until(change, vm_id, True, change.pct(REBOOT, timeout=timeout))
 
 
 # Starting and stopping, with and without Proxmox HA
@@ -640,8 +695,8 @@ def set_power(change: Change, command: Command, vm_id: int, **options: Any) -> N
     """Start or stop a container. If it is in that state already, that is only a warning."""
     runs = command is START
     already = f"VM {vm_id} is already {'running' if runs else 'stopped'}"
-    if ha_state(vm_id):
-        if not set_power_through_ha(change, vm_id, runs, options.get("timeout", 0)):
+    if change.read(ha_state, vm_id):
+        if not settle_through_ha(change, vm_id, runs, options.get("timeout", 0)):
             change.warn(already)
         return
     if is_settled(change.fetch_now()[vm_id], runs):
@@ -651,8 +706,9 @@ def set_power(change: Change, command: Command, vm_id: int, **options: Any) -> N
         step = change.pct(command, vm_id=vm_id, **options)
         wait_until(change, vm_id, runs, step)
     except ApiError as error:
-        if is_settled(change.fetch_now()[vm_id], runs):  # somebody else was quicker
-            change.warn(error.message)
+        ct = change.fetch_now()[vm_id]
+        if is_settled(ct, runs) or (ct.runs and "already running" in error.message):
+            change.warn(error.message)  # somebody else was quicker
         elif re.search(NO_PID, error.message):  # an OCI image that runs a job
             message = f"VM {vm_id} started, and exited at once"
             raise ApiError(500, message, error.details) from None
@@ -665,27 +721,25 @@ def is_settled(ct: Container, runs: bool) -> bool:
     if not runs and not ct.runs and ct.conf.lock in ("backup", "migrate", "rollback"):
         reason = f"is locked ({ct.conf.lock}), and that task may start it again"
         raise ApiError(409, f"VM {ct.vm_id} {reason}; retry when the task has ended")
-    return ct.runs == runs
+    return ct.has_processes if runs else not ct.runs  # a start that fails also runs for a moment
 
 
 def wait_until(change: Change, vm_id: int, runs: bool, step: Step) -> None:
     """Wait until a container is running or stopped: pct may exit 0 although it is not."""
-    seconds = HA_SECONDS if "Requesting HA" in step.printed else STATE_SECONDS
-    deadline = time.monotonic() + seconds
+    if "Requesting HA" in step.printed or change.read(ha_state, vm_id):
+        settle_through_ha(change, vm_id, runs, is_requested=True)
+        return
+    deadline = time.monotonic() + STATE_SECONDS
     while change.fetch_now()[vm_id].runs != runs:
         if time.monotonic() > deadline:
             state = "not running" if runs else "still running"
-            message = f"pct exited 0, but VM {vm_id} is {state} after {seconds} s"
+            message = f"pct exited 0, but VM {vm_id} is {state} after {STATE_SECONDS} s"
             raise ApiError(500, message, step.printed)
         time.sleep(POLL_SECONDS)
 
 
-# States of a service from which HA may not settle soon.
-HA_BUSY = ("freeze", "migrate", "relocate", "request_start_balance", "fence", "recovery")
-
-
-def set_power_through_ha(
-    change: Change, vm_id: int, runs: bool, timeout: int = 0, may_refuse: bool = True
+def settle_through_ha(
+    change: Change, vm_id: int, runs: bool, timeout: int = 0, is_requested: bool = False
 ) -> bool:
     """Make Proxmox HA start or stop a container, and wait until it has settled in that state.
 
@@ -693,26 +747,21 @@ def set_power_through_ha(
     """
     goal = "started" if runs else "stopped"
     deadline = time.monotonic() + HA_SECONDS + timeout
-    is_requested = False
     while True:
-        ha = ha_state(vm_id) or HAState("", "", has_request=True)  # HA let go of it: only wait
+        ha = change.read(ha_state, vm_id)  # None if HA has let go of the container
         ct = change.fetch_now()[vm_id]
-        if ha.wanted == ha.state == goal and not ha.has_request and ct.runs == runs:
+        if ct.runs == runs and (not ha or ha.rests_in(goal)):
             return is_requested
-        if ha.state == "error":
-            way_out = f"ha-manager set ct:{vm_id} --state disabled"
-            raise ApiError(409, f"VM {vm_id} is in HA state error; to clear it, run: {way_out}")
-        if may_refuse and not is_requested:
-            # HA would fail on a locked container, and then put it in state error.
-            ct.refuse_if_locked(harmless=None if timeout else "mounted")
-            if ha.state in HA_BUSY:
-                raise ApiError(503, f"VM {vm_id} is in HA state {ha.state}; retry later")
+        if ha and ha.state == "error":
+            change.repairs.clear()  # HA accepts only the command that the error names
+            raise ha_gave_up(vm_id)
+        if ha and not change.has_begun:
+            refuse_if_ha_cannot_act(ct, ha, harmless=None if timeout else "mounted")
         if time.monotonic() > deadline:
-            raise ApiError(500, f"Proxmox HA has not {goal} VM {vm_id} in time (state {ha.state})")
-        # HA drops a request to stop a service that it does not yet consider started.
-        would_obey = not ha.has_request and (runs or ha.state == "started")
+            state = f"state {ha.state}" if ha else "not managed"
+            raise ApiError(500, f"Proxmox HA has not {goal} VM {vm_id} in time ({state})")
         # Only one request is sent, so that an administrator who overrules it wins.
-        if not is_requested and ha.wanted != goal and would_obey:
+        if ha and not is_requested and ha.wanted != goal and ha.would_obey(goal):
             if runs:
                 change.run(HA_MANAGER, ["set", f"ct:{vm_id}", "--state", "started"])
             else:
@@ -722,37 +771,53 @@ def set_power_through_ha(
         time.sleep(POLL_SECONDS)
 
 
-@contextmanager
-def stopped_by_ha(change: Change, snapshot_name: str) -> Iterator[None]:
+def ha_gave_up(vm_id: int) -> ApiError:
+    way_out = f"ha-manager set ct:{vm_id} --state disabled"
+    return ApiError(409, f"VM {vm_id} is in HA state error; to clear it, run: {way_out}")
+
+
+# States of a service from which HA may not settle soon.
+HA_BUSY = ("freeze", "migrate", "relocate", "request_start_balance", "fence", "recovery")
+
+
+def refuse_if_ha_cannot_act(ct: Container, ha: HAState, harmless: str | None) -> None:
+    if ha.state == "error":
+        raise ha_gave_up(ct.vm_id)
+    ct.refuse_if_locked(harmless)  # HA would fail on it, and then put it in state error
+    if ha.state in HA_BUSY:
+        raise ApiError(503, f"VM {ct.vm_id} is in HA state {ha.state}; retry later")
+
+
+def refuse_restart_under_ha(ct: Container, ha: HAState, harmless: str | None = None) -> None:
+    """Refuse a change that stops a container and starts it again, if HA has other plans."""
+    refuse_if_ha_cannot_act(ct, ha, harmless)
+    if ha.wanted == "stopped" or ha.state == "request_stop" or ha.has_request:
+        raise ApiError(409, f"Proxmox HA is about to stop or move VM {ct.vm_id}; retry afterwards")
+
+
+def roll_back_under_ha(change: Change, ha: HAState, snapshot_name: str) -> None:
     """Keep a container stopped in Proxmox HA, which would start it in the middle of a rollback."""
     vm_id = change.vm_id
-    ha = ha_state(vm_id)
-    if not ha or not (change.ct.runs or "started" in (ha.wanted, ha.state)):
-        yield
-        return
-    refuse_if_ha_stops_it(vm_id, ha)
+    refuse_restart_under_ha(change.ct, ha)
     refuse_impossible_rollback(change.ct, snapshot_name)
     try:
-        set_power_through_ha(change, vm_id, runs=False)
-        yield
+        settle_through_ha(change, vm_id, runs=False)
+        if change.ct.runs:
+            change.pct(ROLLBACK_AND_START, snapshot_name, start=True)
+        else:
+            change.pct(ROLLBACK, snapshot_name)
     finally:
         if change.has_begun:
-            restart = f"ha-manager set ct:{vm_id} --state started"
-            change.repairs.append(restart)
-            if not change.fetch_now()[vm_id].conf.lock:
-                set_power_through_ha(change, vm_id, runs=True, may_refuse=False)
-                change.repairs.remove(restart)
-
-
-def refuse_if_ha_stops_it(vm_id: int, ha: HAState | None) -> None:
-    """Refuse a change that ends by starting a container which HA has been told to stop."""
-    if ha and (ha.wanted == "stopped" or ha.state == "request_stop" or ha.has_request):
-        raise ApiError(409, f"Proxmox HA is about to stop or move VM {vm_id}; retry afterwards")
+            change.repairs.append(f"ha-manager set ct:{vm_id} --state started")
+            now = change.read(ha_state, vm_id)
+            # HA would fail to start a locked container, unless it has given up already.
+            if not change.fetch_now()[vm_id].conf.lock or (now and now.state == "error"):
+                settle_through_ha(change, vm_id, runs=True)
+                change.repairs.clear()
 
 
 def refuse_impossible_rollback(ct: Container, name: str) -> None:
     """Make the checks that pct makes before it stops a container (PVE::AbstractConfig)."""
-    ct.refuse_if_locked()
     snapshots = ct.snapshots()
     if state := snapshots[name].values.get("snapstate"):
         raise ApiError(409, f"Snapshot '{name}' is incomplete (snapstate {state})")
@@ -801,7 +866,7 @@ class Change:
         self.set_busy = set_busy  # tells the queue that a command begins, or that it only waits
         self.steps: list[Step] = []  # the commands that were started and not undone
         self.warnings: list[str] = []
-        self.repairs: list[str] = []  # commands for an administrator if the change fails now
+        self.repairs: list[str] = []  # commands that are left for an administrator
 
     @property
     def has_begun(self) -> bool:
@@ -818,8 +883,18 @@ class Change:
                 words += [f"--{name}", int(value) if isinstance(value, bool) else value]
         return self.run(command, [str(word) for word in words])
 
-    def run(self, command: Command, arguments: list[str]) -> Step:
-        """Run a command on the container's node, however long it takes; raise if it fails."""
+    def run(
+        self,
+        command: Command,
+        arguments: list[str],
+        verify: Callable[[Step], str | None] | None = None,
+    ) -> Step:
+        """Run a command on the container's node, however long it takes; raise if it fails.
+
+        For a command whose exit status proves nothing, `verify` returns the error, or None.
+        """
+        if self.has_begun:  # during an outage, the command would fail
+            self.read(fetch_files, self.node, [])
         self.set_busy(True)
         try:
             step = run_on(self.node, command, arguments)
@@ -827,7 +902,11 @@ class Change:
             self.steps.append(Step(command, [*command.name.split(), *arguments], None, "", ""))
             raise
         self.steps.append(step)
-        if step.has_failed:
+        try:
+            step.error = verify(step) if verify else step.error
+        finally:
+            count_command(step)
+        if step.error is not None:
             raise explain(step)
         # Everything that a successful command prints on stderr is a warning.
         self.warnings += [line for line in step.out if re.match(WARNING, line)] + step.err
@@ -837,32 +916,54 @@ class Change:
         """Leave steps that have undone each other out of the outcome."""
         self.steps = [step for step in self.steps if step not in steps]
 
-    def fetch_now(self) -> Containers:
-        """Return its containers as they are now."""
-        deadline = time.monotonic() + FILE_SECONDS
+    def read(self, reader: Callable[..., T], *arguments: object) -> T:
+        """Call a function that only reads. Once the change has begun, wait out an outage."""
+        deadline = time.monotonic() + OUTAGE_SECONDS
         while True:
-            with suppress(ApiError):
-                self.node = find(self.vm_id).node
             try:
-                return fetch_containers(self.node, list(self.before))
+                return reader(*arguments)
             except ApiError:
                 if not self.has_begun or time.monotonic() > deadline:
                     raise
-            time.sleep(POLL_SECONDS)  # one failed read must not end a change that has begun
+            time.sleep(POLL_SECONDS)
+
+    def fetch_now(self) -> Containers:
+        """Return its containers as they are now."""
+
+        def fetch() -> Containers:
+            with suppress(NoSuchContainer):
+                self.node = find(self.vm_id).node
+            return fetch_containers(self.node, list(self.before))
+
+        return self.read(fetch)
 
     def apply(self, endpoint: Callable[..., Cloned | None], parameters: JSON) -> Result:
         try:
             result = Result(200, data=endpoint(self, **parameters))
+            if self.repairs:
+                self.warnings += self.advice(self.fetch_remains())
         except ApiError as error:
             result = self.conclude(error)
         return result._replace(warnings=list(dict.fromkeys(self.warnings)))
 
-    def conclude(self, error: ApiError) -> Result:
-        """Find out what became of the containers after an error."""
-        now: Containers = {}
+    def may_have_cloned(self) -> bool:
+        """Unless pct clone got past its checks, a container with the new id is somebody else's."""
+        return any(
+            step.command is CLONE and not re.search(NOT_CLONED, step.error or "")
+            for step in self.steps
+        )
+
+    def fetch_remains(self) -> Containers:
+        """Return the containers that its commands may have changed; none if they cannot be read."""
         if self.has_begun:
             with suppress(ApiError):
                 now = self.fetch_now()
+                return now if self.may_have_cloned() else {self.vm_id: now[self.vm_id]}
+        return {}
+
+    def conclude(self, error: ApiError) -> Result:
+        """Find out what became of the containers after an error."""
+        now = self.fetch_remains()
         outcome = outcome_of(self.steps, self.before, now)
         if outcome == NOTHING_DONE:
             if error.status == 404 and self.node.name != self.ct.node.name:
@@ -871,29 +972,27 @@ class Change:
             return failure(error, outcome)
 
         body = error.body(outcome)
-        facts = [*map(str, self.steps), *map(str, now.values()), *self.warnings]
+        facts = [*map(str, self.steps), *map(str, now.values()), *dict.fromkeys(self.warnings)]
         body["details"] = "\n".join(filter(None, [error.details, *facts, *self.advice(now)]))
-        # Unless our clone got past its checks, a container with the new id is somebody else's.
-        may_have_cloned = any(
-            step.command is CLONE and not re.search(CLONE.refusals, step.error)
-            for step in self.steps
-        )
         for vm_id in self.before.keys() - {self.vm_id}:
-            if may_have_cloned and (not now or now[vm_id].text):
+            if self.may_have_cloned() and (not now or now[vm_id].text):
                 body["data"] = Cloned(vm_id=vm_id, started=bool(now and now[vm_id].runs))
         # Other statuses promise that nothing was done, and 503 would make clients retry.
         return Result(error.status if error.status in (409, 504) else 500, body)
 
     def advice(self, now: Containers) -> list[str]:
         """Return what an administrator has to do about what this change left behind."""
-        commands = []
+        own_locks = {lock for step in self.steps for lock in step.command.locks}
+        unlocks, deletions = [], []
         for vm_id, ct in now.items():
-            if ct.conf.lock not in (None, "backup", self.before[vm_id].conf.lock):
-                commands.append(f"pct unlock {vm_id}, then repeat the interrupted command")
+            if ct.conf.lock in own_locks - {self.before[vm_id].conf.lock}:
+                unlocks.append(f"pct unlock {vm_id}")
             for name in ct.snapshots().keys() - self.before[vm_id].snapshots().keys():
                 if name.startswith(TEMPORARY_SNAPSHOT):
-                    commands.append(f"pct delsnapshot {vm_id} {name}")
-        commands += self.repairs
+                    deletions.append(f"pct delsnapshot {vm_id} {name}")
+        if unlocks and len(self.before) == 1:  # a clone is deleted, and not repeated
+            unlocks.append("repeat the interrupted command")
+        commands = dict.fromkeys([*unlocks, *deletions, *self.repairs])
         where = f"If no task of VM {self.vm_id} is running, run on node '{self.node.name}'"
         return [f"{where}: {'; '.join(commands)}"] if commands else []
 
@@ -1165,8 +1264,9 @@ operations = OperationQueue()
 
 # The outcome rule: what became of a change that failed
 #
-# Clients retry on nothing_done, so it needs proof. The patterns here name what is known to be
-# harmless; whatever else pct prints makes the outcome incomplete.
+# Clients retry on nothing_done, so it needs proof: the patterns here name only what is known to be
+# harmless. A task of pct prints on stdout, and its error is the last line of stderr. Earlier lines
+# there come from before the task, and say nothing about it (fork_worker in PVE::RESTEnvironment).
 
 
 def any_of(*patterns: str) -> str:
@@ -1200,13 +1300,15 @@ STORAGE_REFUSAL = any_of(
     r"storage '[^']*' (is disabled|does not exist|is not available on node)",
     r"no such (logical volume|volume group)|can't activate LV|unable to parse volume ID",
     r"cannot open '[^']*': dataset does not exist|Could not determine current size",
-    r"Insufficient free space|not enough free space|free space in thin pool \S+ reached",
+    r"[Ii]nsufficient free space|not enough free space|free space in thin pool \S+ reached",
     r"cannot create '[^']*': out of space|size is greater than available space",
     r"feature for '[^']*' is not available|content type 'rootdir' is not available",
     r"can't resize this image format|btrfs quotas are currently not supported",
 )
 BACKUP_RUNS = r"^CT is locked \(backup\)$"
 ID_IN_USE = r"(CT|VM) \d+ already exists on node"
+NOT_CLONED = any_of(BACKUP_RUNS, ID_IN_USE)
+MIGRATION_LOCK = r"^can't lock file '[^']*/pve-migrate-"  # a replication holds it, too
 NO_WORKER = "start(ing)? worker failed"  # pct could not fork its task (PVE::RESTEnvironment)
 NO_PID = "unable to get PID for CT|pid fd$"  # after a start: the container ran, and has exited
 # pct gave up waiting, or could not write its list of tasks. What it began may go on.
@@ -1214,20 +1316,17 @@ GAVE_UP = any_of("(?<!- )got timeout", "command timed out", "monitor socket", "/
 
 # Lines that carry no information, also after the error.
 NOISE = any_of(r"trying to acquire (cfs )?lock", "OK$", r"Task finished with \d+ warning")
-# Complaints that pct prints at every call on some hosts, especially after an upgrade.
-NOTICE = any_of(
+# What a task may print on stdout before it does anything.
+PREAMBLE = any_of(
     r"vm \d+ - |explicitly configured lxc\.",  # about the container's configuration
-    r"user config - |file \S*storage\.cfg line |parse error in '/etc/pve/datacenter\.cfg'",
-    r"storage does not support (content type|format) '",
-    r"Error loading storage plugin |.*an upgrade is recommended",
-    r"Compilation failed in require|BEGIN failed--|Use of uninitialized value",  # from Perl
+    r"file \S*storage\.cfg line |storage does not support (content type|format) '",
     r"WARNING: |.*No medium found",  # from LVM
+    r"ipcc_send_rec|creating a clone of |create (full|linked) clone of ",
 )
-# What else pct may print before it does anything.
-PREAMBLE = any_of(NOTICE, "ipcc_send_rec", "creating a clone of ", "create (full|linked) clone of ")
 # Lines on stdout that a client should see as warnings.
 WARNING = any_of("WARN: ", "hookscript error ", "Failed to remove ", "can't lock file ")
-# What a resize prints, without failing, if the volume has grown but its file system has not.
+# What a resize prints on stdout if the file system has grown with the volume, and if it has not.
+GROWN = r"^The filesystem on .* is now \d+"
 NOT_GROWN = any_of("Failed to update the container's filesystem", "Nothing to do!")
 
 
@@ -1239,26 +1338,36 @@ class Command(NamedTuple):
     refusals: str = NEVER
     # Errors that prove the same only if the container's configuration and state are unchanged.
     refusals_if_unchanged: str = NEVER
-    hides_failure: bool = False  # it exits 0 even if its task fails
+    locks: tuple[str, ...] = ()  # that it sets in a configuration, and may leave behind
     acts_later: bool = False  # it only files a request
 
 
 SET = Command("pct set", any_of(EARLY_CHECK, NO_PID), ALWAYS)
 # This changes the cgroup first and the configuration last, so its work may not show.
 SET_LIVE = Command("pct set", any_of(EARLY_CHECK, NO_PID))
-RESIZE = Command("pct resize", EARLY_CHECK, any_of(STORAGE_REFUSAL, NO_WORKER), hides_failure=True)
+RESIZE = Command("pct resize", EARLY_CHECK, any_of(STORAGE_REFUSAL, NO_WORKER))
 # The next five take the lock or make checks again after they have done something. A backup cannot
 # begin in between, because they have locked the container by then.
-SNAPSHOT = Command("pct snapshot", BACKUP_RUNS, ALWAYS)
-DELSNAPSHOT = Command("pct delsnapshot", BACKUP_RUNS, ALWAYS)
-CLONE = Command("pct clone", any_of(BACKUP_RUNS, ID_IN_USE), any_of(EARLY_CHECK, STORAGE_REFUSAL))
-ROLLBACK = Command("pct rollback", refusals_if_unchanged=any_of(EARLY_CHECK, NO_WORKER))
+SNAPSHOT = Command("pct snapshot", BACKUP_RUNS, ALWAYS, locks=("snapshot", "snapshot-delete"))
+DELSNAPSHOT = Command("pct delsnapshot", BACKUP_RUNS, ALWAYS, locks=("snapshot-delete",))
+CLONE = Command(
+    "pct clone",
+    BACKUP_RUNS,
+    any_of(EARLY_CHECK, ID_IN_USE, STORAGE_REFUSAL),
+    locks=("disk", "create"),
+)
+ROLLBACK = Command(
+    "pct rollback",
+    MIGRATION_LOCK,
+    any_of(EARLY_CHECK, STORAGE_AWAY, NO_WORKER),
+    locks=("rollback",),
+)
 # After a rollback, the start makes its own checks. If somebody else has started the container by
 # then, it looks unchanged. A lock that was there before proves a refusal.
-ROLLBACK_AND_START = Command(
-    "pct rollback", refusals_if_unchanged=any_of(CANNOT_ROLL_BACK, "^CT is locked")
+ROLLBACK_AND_START = ROLLBACK._replace(
+    refusals_if_unchanged=any_of(CANNOT_ROLL_BACK, STORAGE_AWAY, "^CT is locked")
 )
-DESTROY = Command("pct destroy", EARLY_CHECK)
+DESTROY = Command("pct destroy", EARLY_CHECK, locks=("destroyed",))
 START = Command("pct start", EARLY_CHECK, f"^(?!.*({NO_PID}))")  # every error except NO_PID
 STOP = Command("pct stop", any_of(EARLY_CHECK, NO_WORKER))
 SHUTDOWN = Command("pct shutdown", any_of(EARLY_CHECK, NO_WORKER))
@@ -1280,18 +1389,19 @@ class Step:
         self.printed = "\n".join(filter(None, [stdout.strip(), stderr.strip()]))[-MAX_DETAILS:]
         self.out = significant_lines(stdout)
         self.err = significant_lines(stderr)
-        errors = [line for line in self.err if not re.match(NOTICE, line)]
-        self.has_failed = exit != 0 or (command.hides_failure and bool(errors))
-        self.error = (errors or self.err or [""])[-1] if self.has_failed else ""
+        self.error = None if exit == 0 else "".join(self.err[-1:])  # None after a success
 
     def __str__(self) -> str:
         return shlex.join(self.argv) + ("" if self.exit is None else f": exit status {self.exit}")
 
-    def refused_parameters(self) -> list[tuple[str, str]]:
+    def says(self, pattern: str) -> bool:
+        """Return whether a line on stdout matches."""
+        return any(re.search(pattern, line) for line in self.out)
+
+    def refused_parameters(self) -> dict[str, str]:
         """Return the parameters that pct refused, and what is wrong with each."""
-        if "400 Parameter verification failed." not in self.err:
-            return []
-        return re.findall(r"(?m)^([a-z][\w.-]*): +(.+)$", "\n".join(self.err))
+        lines = "\n".join(self.err).partition("400 Parameter verification failed.\n")[2]
+        return dict(re.findall(r"(?m)^([a-z][\w.-]*): +(.+)$", lines))
 
 
 def significant_lines(text: str) -> list[str]:
@@ -1305,22 +1415,24 @@ def outcome_of(steps: list[Step], before: Containers, now: Containers) -> Outcom
         return NOTHING_DONE  # no command was started
     if any(step.exit is None or step.exit < 0 for step in steps):
         return UNKNOWN  # the connection broke, or a signal ended pct: its task may go on
+    if any(re.search(GAVE_UP, step.error or "") for step in steps):
+        return UNKNOWN  # what pct no longer waits for may go on
     if len(steps) > 1:
         return INCOMPLETE  # what the earlier steps did remains
     (step,) = steps
-    if not step.has_failed:  # what failed came after it
+    if step.error is None:  # what failed came after it
         return UNKNOWN if step.command.acts_later else INCOMPLETE
-    if step.refused_parameters() and "hotplug" not in step.printed:
-        return NOTHING_DONE  # pct checks parameters first, but reports a failed hotplug alike
-    if any(line != step.error and not re.match(PREAMBLE, line) for line in step.out + step.err):
-        return INCOMPLETE  # a refusal comes alone: if pct printed more, it had begun
-    if re.search(GAVE_UP, step.error):
-        return UNKNOWN  # what pct no longer waits for may go on
-    if re.search(step.command.refusals, step.error):
+    if parameters := step.refused_parameters():  # pct reports a failed hotplug in the same way
+        return INCOMPLETE if "hotplug" in " ".join(parameters.values()) else NOTHING_DONE
+    # Only `destroy --force` makes its checks again after it has done something, and it says so.
+    if re.search(step.command.refusals, step.error) and not step.says("^forced to stop"):
         return NOTHING_DONE
+    if not all(re.match(PREAMBLE, line) for line in step.out):
+        return INCOMPLETE  # the task had begun
     if not now:
         return UNKNOWN
-    if now == before and re.search(step.command.refusals_if_unchanged, step.error):
+    is_unchanged = all(ct == before[vm_id] for vm_id, ct in now.items())
+    if is_unchanged and re.search(step.command.refusals_if_unchanged, step.error):
         return NOTHING_DONE
     return INCOMPLETE
 
@@ -1353,8 +1465,10 @@ def explain(step: Step) -> ApiError:
     """Return why a command failed."""
     log.warning("failed: %s: %s", step, step.printed)
     if parameters := step.refused_parameters():
-        message = "; ".join(f"{PCT_NAMES.get(name, name)}: {what}" for name, what in parameters)
-        if "snapname" in dict(parameters):  # pct does not say what its rule is
+        message = "; ".join(
+            f"{PCT_NAMES.get(name, name)}: {what}" for name, what in parameters.items()
+        )
+        if "snapname" in parameters:  # pct does not say what its rule is
             message += f" (must be {PARAMETERS['snapshot_name'].description})"
         status = 409 if "hotplug" in message else 400  # the running container did not accept it
         return ApiError(status, message, step.printed)
@@ -1370,12 +1484,13 @@ def explain(step: Step) -> ApiError:
 # Commands: `execute` is the only place that starts a process
 
 # The script that runs a command on another node over SSH. If its stdout breaks, pct aborts its
-# work, so it writes to files there. It never ends with 255, which is ssh's own failure.
+# work, so it writes to files there. It never ends with 255, which is ssh's own failure. A NUL
+# separates the command's stdout from what root's .bashrc may have printed.
 REMOTE = """umask 022; export LC_ALL=C.UTF-8
 files=$(mktemp -d) || exit 1
 "$@" </dev/null >"$files/out" 2>"$files/err"
 code=$?
-cat "$files/out"; cat "$files/err" >&2; rm -r "$files"
+printf '\\0'; cat "$files/out"; cat "$files/err" >&2; rm -r "$files"
 exit $((code == 255 ? 1 : code))
 """
 # What ssh says if it could not connect or log in, so that the script was not begun.
@@ -1411,10 +1526,13 @@ def run_on(node: Node, command: Command, arguments: list[str], timeout: int | No
     step = Step(command, argv, ended.exit, ended.stdout, ended.stderr)
     seconds = time.monotonic() - started
     log.info("ran %s%s: exit %d in %.3f s", shlex.join(argv), where, step.exit, seconds)
-    result = "failed" if step.has_failed else "ok"
-    metrics.count(Metric.COMMANDS, command=command.name, result=result)
     metrics.observe(Metric.COMMAND_DURATION, seconds, command=command.name)
     return step
+
+
+def count_command(step: Step) -> None:
+    result = "ok" if step.error is None else "failed"
+    metrics.count(Metric.COMMANDS, command=step.command.name, result=result)
 
 
 class Output(NamedTuple):
@@ -1472,10 +1590,10 @@ def execute_over_ssh(node: Node, argv: list[str], timeout: int | None) -> Output
         "ServerAliveInterval=10",
         "ServerAliveCountMax=3",
     ]
-    known_hosts = pve_path(f"nodes/{node.name}/ssh_known_hosts")
+    known_hosts = f"nodes/{node.name}/ssh_known_hosts"
     try:
-        if read_texts([known_hosts])[0]:  # since VE 8.2
-            options += [f"UserKnownHostsFile={known_hosts}", "GlobalKnownHostsFile=none"]
+        if read_pve(known_hosts, may_wait=False):  # since VE 8.2
+            options += [f"UserKnownHostsFile={pve_path(known_hosts)}", "GlobalKnownHostsFile=none"]
     except ApiError as error:
         raise NotStarted(error.message) from None
     ssh = ["ssh", "-e", "none"]
@@ -1487,9 +1605,8 @@ def execute_over_ssh(node: Node, argv: list[str], timeout: int | None) -> Output
         raise NotStarted(f"SSH login to node '{node.name}' failed", output.stderr.strip())
     if output.exit == 255:
         raise ResultUnknown(f"The SSH connection to node '{node.name}' was lost during a command")
-    if output.exit > 128:  # a signal ended the command there
-        return output._replace(exit=128 - output.exit)
-    return output
+    exit = 128 - output.exit if output.exit > 128 else output.exit  # a signal ended it there
+    return Output(exit, output.stdout.partition("\0")[2], output.stderr)
 
 
 # Commands that only read
@@ -1498,10 +1615,12 @@ def execute_over_ssh(node: Node, argv: list[str], timeout: int | None) -> Output
 def run_to_read(node: Node, name: str, arguments: list[str]) -> Step:
     """Run a command that changes nothing, so it may be killed, and a client may always retry."""
     try:
-        return run_on(node, Command(name), arguments, config.proxmox.read_timeout_seconds)
+        step = run_on(node, Command(name), arguments, config.proxmox.read_timeout_seconds)
     except (NotStarted, ResultUnknown) as error:
         message = f"{name} on node '{node.name}': {error.message}"
         raise ApiError(503, message, error.details) from None
+    count_command(step)
+    return step
 
 
 def fetch_files(node: Node, paths: list[str]) -> list[str | None]:
@@ -1526,27 +1645,36 @@ def fetch_containers(node: Node, vm_ids: list[int]) -> Containers:
     for vm_id in vm_ids:
         path = pve_path(f"nodes/{node.name}/lxc/{vm_id}.conf")
         for _ in attempts(2):
-            text, *counts = fetch_files(node, [path, *pid_count_files(vm_id)])
+            files = [path, UNIX_SOCKETS, *pid_count_files(vm_id)]
+            text, sockets, *counts = fetch_files(node, files)
             if text or guests().get(vm_id) != Guest(node.name, "lxc"):
                 break
-        containers[vm_id] = Container(vm_id, node, text, pid_count(counts) > 0)
+        # pct goes by LXC's command socket, which a start opens before it creates the cgroup.
+        has_socket = f" @/var/lib/lxc/{vm_id}/command\n" in (sockets or "")
+        has_processes = pid_count(counts) > 0
+        containers[vm_id] = Container(vm_id, node, text, has_socket or has_processes, has_processes)
     return containers
 
 
-def fetch_free_bytes(node: Node, pool: str) -> float | None:
-    """Return how much can still be written to a thin pool, or None if lvs does not say."""
-    columns = "lv_size,data_percent,metadata_percent,lv_attr"
+class ThinSpace(NamedTuple):
+    used: float
+    free: float  # that can still be written
+
+
+def fetch_thin_space(node: Node, name: str) -> ThinSpace | None:
+    """Return the bytes of a thin pool or volume. lvs does not know them while it is inactive."""
+    columns = "lv_size,data_percent,metadata_percent,lv_attr"  # only a pool has metadata
     step = run_to_read(
-        node, "lvs", ["--noheadings", "--nosuffix", "--units=b", "-o", columns, pool]
+        node, "lvs", ["--noheadings", "--nosuffix", "--units=b", "-o", columns, name]
     )
-    found = re.search(r"(?m)^(\d+) +([\d.]+) +([\d.]+) +(\S{10})$", "\n".join(step.out))
+    found = re.search(r"(?m)^(\d+) +([\d.]+) +(?:([\d.]+) +)?(\S{10})$", "\n".join(step.out))
     if not found:
         return None
-    size, data_percent, metadata_percent = map(float, found.groups()[:3])
+    size, data_percent, metadata_percent = map(float, found.groups("0")[:3])
     # The ninth attribute is the pool's health: Failed, out of Data space, Metadata read-only.
-    if metadata_percent >= 99.9 or found[4][8] in "FDM":
-        return 0
-    return size * (99.9 - data_percent) / 100
+    is_usable = metadata_percent < 99.9 and found[4][8] not in "FDM"
+    free_percent = max(0, 99.9 - data_percent) if is_usable else 0
+    return ThinSpace(size * data_percent * PERCENT, size * free_percent * PERCENT)
 
 
 last_health = -math.inf, Response(503, b"", {})
@@ -1642,7 +1770,7 @@ def status_of(observation: Observation) -> ContainerStatus:
     uptime = usage.uptime
     addresses: list[str] | None = [] if runs is False else None
     if runs and ct.node.local and (pid := init_of(ct.vm_id)):
-        addresses = addresses_of(pid, conf.network_options("name"))
+        addresses = addresses_of(pid, conf.network_options("name"), ct.static_addresses())
         uptime = uptime_of(pid)
     limits = [limit for limit in (conf.cores, conf.cpulimit) if limit]
     cpus = min(limits) if limits else usage.cpus or cpus_of(ct.node)
@@ -2044,6 +2172,11 @@ def to_int(value: str | None) -> int | None:
     return int(value) if value and value.isdecimal() and len(value) < 19 else None
 
 
+def parse_limit(text: str | None, default: int) -> float:
+    """Parse a cgroup's limit, such as memory.max."""
+    return math.inf if text == "max\n" else int(text or default)
+
+
 def parse_counters(text: str | None) -> dict[str, int]:
     """Parse lines such as `shmem 4096` or `SwapFree:   2048 kB`. A missing counter is 0."""
     rows = re.findall(r"(?m)^(\w+):? +(\d+)", text or "")
@@ -2190,21 +2323,41 @@ class HAState(NamedTuple):
     wanted: str  # started or stopped
     state: str  # of the service in HA's manager
     has_request: bool  # a request, such as one to stop it, waits for the manager's next round
+    has_started: bool  # a start has worked; the state is `started` before the first attempt
+
+    def rests_in(self, goal: str) -> bool:
+        is_confirmed = self.has_started or goal == "stopped"
+        return self.wanted == self.state == goal and is_confirmed and not self.has_request
+
+    def would_obey(self, goal: str) -> bool:
+        """HA drops a request to stop a service that it does not yet consider started."""
+        return not self.has_request and "started" in (goal, self.state)
 
 
 class Container:
     """A container's configuration at one moment. Only `fetch_containers` finds out if it runs."""
 
-    def __init__(self, vm_id: int, node: Node, text: str | None, runs: bool | None = None) -> None:
+    def __init__(
+        self,
+        vm_id: int,
+        node: Node,
+        text: str | None,
+        runs: bool | None = None,
+        has_processes: bool = False,
+    ) -> None:
         self.vm_id = vm_id
         self.node = node
-        self.runs = runs
+        self.runs = runs  # also while it is being started or stopped
+        self.has_processes = has_processes
         self.text = text or ""  # empty if the container does not exist
         self.conf = parse_section_cached(SECTION_HEADER.split(self.text, maxsplit=1)[0])
         self.name = self.conf.values.get("hostname") or f"CT{vm_id}"
 
     def __eq__(self, other: object) -> bool:
-        return isinstance(other, Container) and (self.text, self.runs) == (other.text, other.runs)
+        """Compare settings and not texts: pct sorts the file whenever it locks the container."""
+        if not isinstance(other, Container):
+            return False
+        return self.runs == other.runs and self.sections() == other.sections()
 
     def __str__(self) -> str:
         if not self.text:
@@ -2216,9 +2369,11 @@ class Container:
         if self.conf.lock and self.conf.lock != harmless:
             raise ApiError(409, f"VM {self.vm_id} is locked ({self.conf.lock})")
 
+    def sections(self) -> dict[str, Section]:
+        return {name: parse_section(text) for name, text in split_sections(self.text).items()}
+
     def snapshots(self) -> dict[str, Section]:
-        sections = split_sections(self.text).items()
-        return {name: parse_section(text) for name, text in sections if name not in ("", PENDING)}
+        return {name: each for name, each in self.sections().items() if name not in ("", PENDING)}
 
     def conf_after_restart(self) -> Section:
         """Return its settings with the pending changes applied."""
@@ -2243,6 +2398,8 @@ PENDING = "pve:pending"
 # does not measure pressure.
 NOT_THERE = (errno.ENOENT, errno.ENOTDIR, errno.ESRCH, errno.ENODEV, errno.EOPNOTSUPP)
 MEMINFO = "/proc/meminfo"
+SWAPPINESS = "/proc/sys/vm/swappiness"
+UNIX_SOCKETS = "/proc/net/unix"
 file_threads = ThreadPoolExecutor(32, "files")
 
 
@@ -2250,11 +2407,11 @@ def in_time(read: Callable[..., T]) -> Callable[..., T]:
     """Make a function fail with 503 after FILE_SECONDS: /etc/pve is FUSE, and may hang."""
 
     @wraps(read)
-    def read_in_time(*arguments: Any) -> T:
+    def read_in_time(*arguments: Any, **options: Any) -> T:
         if threading.current_thread().name.startswith("files"):
-            return read(*arguments)
+            return read(*arguments, **options)
         try:
-            future = file_threads.submit(read, *arguments)
+            future = file_threads.submit(read, *arguments, **options)
             return future.result(FILE_SECONDS)
         except FutureTimeout:  # an OSError since Python 3.11
             future.cancel()
@@ -2309,15 +2466,18 @@ def attempts(seconds: float) -> Iterator[None]:
 
 
 @in_time
-def read_pve(name: str) -> str:
+def read_pve(name: str, may_wait: bool = True) -> str:
     """Return the text of a file below /etc/pve, which is empty if the file does not exist."""
     path = pve_path(name)
-    for _ in attempts(REPLACE_SECONDS):
-        text = read_text(path)
+    for _ in attempts(REPLACE_SECONDS if may_wait else 0):
+        if (text := read_text(path)) is not None:
+            return text
+        if not os.path.exists(pve_path(".members")):
+            raise OSError(f"{pve_path('')} is not mounted")
         # In an empty directory nothing is being replaced, as in ha/ on a host without HA.
-        if text is not None or not glob(f"{os.path.dirname(path)}/*"):
+        if may_wait and not glob(f"{os.path.dirname(path)}/*"):
             break
-    return text or ""
+    return ""
 
 
 class NoSuchContainer(ApiError):
@@ -2416,6 +2576,15 @@ def storages() -> dict[tuple[str, str], dict[str, str]]:
     return parse_section_file(read_pve("storage.cfg"))
 
 
+def thin_pools() -> dict[str, str]:
+    """Return LVM's name, such as pve/data, of each LVM-thin storage."""
+    return {
+        storage: f"{options.get('vgname')}/{options.get('thinpool')}"
+        for (kind, storage), options in storages().items()
+        if kind == "lvmthin"
+    }
+
+
 @in_time
 def ha_state(vm_id: int) -> HAState | None:
     """Return None if Proxmox HA does not manage the container."""
@@ -2425,10 +2594,12 @@ def ha_state(vm_id: int) -> HAState | None:
     status = json.loads(read_pve("ha/manager_status") or "{}")
     if status.get("disarm", {}).get("mode") == "ignore":
         return None
+    service = status.get("service_status", {}).get(f"ct:{vm_id}", {})
     return HAState(
         wanted="stopped" if resource.get("state") in ("stopped", "disabled") else "started",
-        state=status.get("service_status", {}).get(f"ct:{vm_id}", {}).get("state", ""),
+        state=service.get("state", ""),
         has_request=f"ct:{vm_id}" in read_pve("ha/crm_commands").split(),
+        has_started=bool(service.get("running")),
     )
 
 
@@ -2606,12 +2777,13 @@ class Address(NamedTuple):
     is_weak: bool  # it is temporary or deprecated, or has no route to its subnet
 
 
-def addresses_of(pid: int, configured: list[str]) -> list[str] | None:
+def addresses_of(pid: int, configured: list[str], static: set[IPAddress]) -> list[str] | None:
     """Return a container's IP addresses, first the one at which others reach it.
 
     `configured` are the interfaces that net0, net1, … name. They come before others, such as those
     of Docker or a VPN. The list is empty until one of them, or the interface of the default route
-    (a bridge or VLAN inside the container), has an address.
+    (a bridge or VLAN inside the container), has an address. Among the addresses of an interface,
+    the `static` one from the configuration comes before stray leases and floating addresses.
     """
     trie = read_text(f"/proc/{pid}/net/fib_trie")
     if not trie:
@@ -2630,8 +2802,9 @@ def addresses_of(pid: int, configured: list[str]) -> list[str] | None:
         key=lambda each: (
             each.interface not in configured,
             each.interface != default,
-            each.is_weak,
+            each.is_weak and each.ip not in static,
             each.ip.version,
+            each.ip not in static,
             int(each.ip),
         )
     )

@@ -48,7 +48,7 @@ import lxc_autoscale_api as module
 import network_namespace
 from daemon_client import KEY, Daemon, free_port, read_response, spawn_command
 from fork_server import ForkServer
-from simulated_commands import CGROUP_FILES, read_file, write_file
+from simulated_commands import CGROUP_FILES, read_file, set_command_socket, write_file
 from simulated_host import (
     GIB,
     MIB,
@@ -102,6 +102,8 @@ def start(fork_server):
             stack.callback(shutil.rmtree, host.directory, ignore_errors=True)
         constants = {
             "MEMINFO": str(host.directory / "meminfo"),
+            "SWAPPINESS": str(host.directory / "swappiness"),
+            "UNIX_SOCKETS": str(host.directory / "unix"),
             "BACKUP_LOGS": str(host.directory / "vzdump"),
             "POLL_SECONDS": 0.02,
             "TICK_SECONDS": 0.02,
@@ -320,6 +322,7 @@ LIMITS = {
     "MAX_LOG_LINES": 20000,
     "FILE_SECONDS": 5,
     "REPLACE_SECONDS": 0.2,
+    "OUTAGE_SECONDS": 30,
     "TURN_SECONDS": 60,
     "QUEUE_SECONDS": 3600,
     "SLOW_SECONDS": 30,
@@ -335,6 +338,8 @@ LIMITS = {
     "TICK_SECONDS": 0.5,
     "EXIT_SECONDS": 5,
     "MEMINFO": "/proc/meminfo",
+    "SWAPPINESS": "/proc/sys/vm/swappiness",
+    "UNIX_SOCKETS": "/proc/net/unix",
     "BACKUP_LOGS": "/var/log/vzdump",
 }
 
@@ -612,6 +617,34 @@ def test_a_stopped_container_whose_task_will_not_start_it_is_already_stopped(api
     assert api.host.changes() == []
 
 
+@on_both_nodes
+def test_a_container_whose_start_is_still_mounting_its_disks_is_stopped(cluster, node):
+    cluster.host.add(104, node=node)
+    set_command_socket(cluster.host.directory, 104, True)
+    assert_success(change(cluster, "stop"), "Stopped VM 104")
+    assert (cluster.host.changes(), cluster.host.is_running(104)) == (["pct stop 104"], False)
+
+
+def test_power_requests_work_with_a_wrong_cgroup_dir(start, tmp_path):
+    api = start(proxmox={"cgroup_dir": str(tmp_path)})
+    api.host.add(104, running=True)
+    api.host.add(1104, running=True)
+    assert_success(change(api, "start"), TEXT, {"warnings": [Mentions("already running")]})
+    assert_success(change(api, "stop"), "Stopped VM 104")
+    assert_success(change(api, "start"), "Started VM 104")
+    assert api.host.changes() == ["pct start 104", "pct stop 104", "pct start 104"]
+
+
+def test_a_failed_start_is_no_success_while_its_command_socket_is_still_open(api):
+    api.host.add(104)
+    api.host.inject("start", 104, stderr="startup for container '104' failed\n")
+    with api.host.hold("start", 104):
+        request = api.background(change, api, "start")
+        api.host.wait_until_held("start", 104)
+        set_command_socket(api.host.directory, 104, True)
+    assert_error(request.result(), 500, "incomplete", details=Mentions("startup"))
+
+
 @table("placeholder", {"misspelt": "core", "not a parameter": "change", "optional": "units"})
 def test_a_wrong_name_in_a_success_message_fails_at_registration(monkeypatch, placeholder):
     def set_cores(change, vm_id, cores, units=0):
@@ -748,6 +781,47 @@ def test_memory_is_only_raised_if_its_usage_is_unknown(api):
     assert api.host.changes() == ["pct set 104 --memory 4096"]
 
 
+def set_cgroup(host, **files):
+    """Write memory files of container 104's cgroup; a name such as swap_max has a dot for _."""
+    for name, text in files.items():
+        write_file(host.cgroup(104) / f"memory.{name.replace('_', '.')}", f"{text}\n")
+
+
+@on_both_nodes
+@table(
+    "in_force, parameters, status",
+    {
+        "a higher limit": ({"max": 4 * GIB}, {"memory": 400}, 409),
+        "no limit": ({"max": "max"}, {"memory": 400}, 409),
+        "a lower limit": ({"max": 200 * MIB}, {"memory": 200}, 200),
+        "a higher swap limit": ({"swap_max": GIB}, {"memory": 400, "swap": 10}, 409),
+        "no swap limit, which stays": ({"swap_max": "max"}, {"memory": 400}, 200),
+    },
+)
+def test_memory_is_compared_with_the_limit_in_force(cluster, node, in_force, parameters, status):
+    cluster.host.add(104, node=node, running=True, memory=300, swap=0)
+    set_cgroup(cluster.host, **in_force)
+    assert change(cluster, "memory", **parameters).status == status
+
+
+def test_locked_pages_are_neither_dropped_nor_swapped(api):
+    api.host.add(104, running=True, swap=4096)
+    api.host.set_meminfo(SwapFree=4096)
+    stat = f"file {500 * MIB}\nactive_file {20 * MIB}\nunevictable {480 * MIB}"
+    set_cgroup(api.host, stat=stat, swap_current=0)
+    error = Mentions("locked 480 MB")
+    assert_error(change(api, "memory", memory=479), 409, "nothing_done", error=error)
+    assert_error(change(api, "memory", memory=579, swap=0), 409, "nothing_done")
+    assert change(api, "memory", memory=480).status == 200
+
+
+@table("swappiness, status", {"0": (0, 409), "1": (1, 200)})
+def test_free_swap_counts_only_if_the_node_swaps(api, swappiness, status):
+    api.host.add(104, running=True)
+    write_file(api.host.directory / "swappiness", f"{swappiness}\n")
+    assert change(api, "memory", memory=500).status == status
+
+
 def test_two_increases_with_the_same_current_size_grow_the_disk_once(api):
     api.host.add(104)
     requests = [api.background(change, api, "resize", current_size=8) for _ in range(2)]
@@ -773,9 +847,83 @@ def test_a_disk_without_a_size_is_not_grown(api, rootfs):
     },
 )
 def test_a_resize_is_incomplete_if_the_file_system_did_not_grow(api, stdout):
+    response = resize_by_hand(api, "local-lvm:vm-104-disk-0", stdout=stdout + "\n")
+    details = Mentions(stdout, "pct resize 104 rootfs +1G")
+    assert_error(response, 500, "incomplete", error=Mentions("file system"), details=details)
+
+
+def resize_by_hand(api, volume, size="13G", **output):
+    """Request a resize whose pct only prints and exits 0, while the test writes the new size."""
+    api.host.add(104, rootfs=f"{volume},size=8G")
+    api.host.inject("resize", 104, exit_status=0, **output)
+    with api.host.hold("resize", 104):
+        request = api.background(change, api, "resize")
+        api.host.wait_until_held("resize", 104)
+        api.host.add(104, rootfs=f"{volume},size={size}")
+    return request.result()
+
+
+ISCSI_NOISE = [
+    "iscsiadm: Could not log into all portals",
+    "command '/usr/bin/iscsiadm --mode node --login' failed: exit code 8",
+]
+RESIZE2FS = "The filesystem on /dev/pve/vm-104-disk-0 is now 3407872 (4k) blocks long.\n"
+
+
+@pytest.mark.parametrize(
+    "volume", ["san:vm-104-disk-0", "tank:subvol-104-disk-0", "tank:basevol-1/subvol-104-disk-0"]
+)
+def test_a_resize_succeeds_on_a_host_that_complains_at_every_call(api, volume):
+    api.host.add(104, rootfs=f"{volume},size=8G")
+    api.host.add_noise("\n".join(ISCSI_NOISE) + "\n")
+    assert_success(change(api, "resize"), GROWN, {"warnings": ISCSI_NOISE})
+    counted = {'api_commands_total{command="pct resize",result="ok"}': 1}
+    assert samples_of(api, "api_commands_total") == counted
+
+
+@table(
+    "size, stdout",
+    {"a silent one": ("13G", ""), "the configured size was too large": ("7G", RESIZE2FS)},
+)
+def test_a_resize_that_has_changed_the_size_succeeds(api, size, stdout):
+    assert_success(resize_by_hand(api, "san:vm-104-disk-0", size, stdout=stdout), GROWN)
+
+
+@pytest.mark.parametrize(
+    "stderr", ["received interrupt", "mount point not attached to a loop device at LXC.pm line 9."]
+)
+def test_a_resize_that_ends_between_volume_and_file_system_says_how_to_finish(api, stderr):
+    response = resize_by_hand(api, "san:vm-104-disk-0", stderr=f"noise\n{stderr}\n")
+    assert_error(response, 500, "incomplete", details=Mentions(stderr, "pct resize 104 rootfs +1G"))
+    counted = {'api_commands_total{command="pct resize",result="failed"}': 1}
+    assert samples_of(api, "api_commands_total") == counted
+
+
+def test_a_size_that_somebody_else_has_changed_is_no_success(api):
+    response = resize_by_hand(api, "tank:subvol-104-disk-0", stderr=FILE_LOCK + "\n")
+    assert_error(response, 409, "nothing_done", error=FILE_LOCK, details=FILE_LOCK)
+
+
+def test_a_template_is_not_grown(api):
+    api.host.add(104, template=1)
+    assert_error(change(api, "resize"), 409, "nothing_done", error=Mentions("template"))
+    assert api.host.changes() == []
+
+
+@table(
+    "percent, warnings",
+    {"room": (94.8, []), "no room": (95, [Mentions("local-lvm", "4.9 GB", "5 GB")])},
+)
+def test_growing_by_more_than_the_thin_pool_has_left_is_a_warning(api, percent, warnings):
     api.host.add(104)
-    api.host.inject("resize", 104, exit_status=0, works=True, stdout=stdout + "\n")
-    assert_error(change(api, "resize"), 500, "incomplete", details=Mentions(stdout))
+    api.host.fill_pool("pve/data", percent)
+    assert_success(change(api, "resize"), GROWN, warned(warnings))
+
+
+def test_a_resize_succeeds_if_lvs_cannot_be_run(api):
+    api.host.add(104)
+    (api.host.directory / "bin/lvs").unlink()
+    assert_success(change(api, "resize"), GROWN)
 
 
 def test_a_resize_that_exits_0_without_growing_the_volume_is_an_error(api):
@@ -834,8 +982,21 @@ def test_a_snapshot_name_that_pct_refuses_is_a_bad_request(api, name):
 def test_a_rollback_restores_the_configuration(api):
     api.host.add(104, running=True, snapshots=["old"], cores=2)
     assert change(api, "set", cores=7).status == 200
-    assert_success(change(api, "rollback"), ROLLED_BACK)
+    warnings = [Mentions("cores", "from 7 to 2")]
+    assert_success(change(api, "rollback"), ROLLED_BACK, {"warnings": warnings})
     assert (api.host.config(104)["cores"], api.host.is_running(104)) == ("2", True)
+
+
+def test_a_rollback_warns_of_the_limits_and_the_protection_that_it_changes(api):
+    api.host.add(104, protection=1)
+    api.host.append_to_config(104, "", "[old]", "memory: 256", "hostname: older")
+    warnings = [
+        Mentions("cores", "from 2 to unlimited"),
+        Mentions("memory", "from 2048 MB to 256 MB"),
+        Mentions("swap", "from 512 MB to 0 MB"),
+        Mentions("protection", "from 1 to 0"),
+    ]
+    assert_success(change(api, "rollback"), ROLLED_BACK, {"warnings": warnings})
 
 
 def test_deleting_a_snapshot_keeps_the_others(api):
@@ -1075,6 +1236,47 @@ def test_a_clone_reports_each_warning_once_and_inherited_protection(api):
     assert_success(change(api, "clone"), CLONED, {**STARTED_CLONE, "warnings": warnings})
 
 
+@table(
+    "ip, header, warnings",
+    {
+        "DHCP": ("dhcp", "[IPSET ipfilter-net0] # web", [Mentions(105, "ipfilter-net0")]),
+        "lower case": ("dhcp", "[ipset ipfilter-net0]", [Mentions(105, "ipfilter-net0")]),
+        "another interface": ("dhcp", "[IPSET ipfilter-net1]", []),
+        "a static address, which Proxmox adds": ("192.0.2.9/24", "[IPSET ipfilter-net0]", []),
+    },
+)
+def test_a_clone_with_dhcp_warns_of_an_inherited_ip_filter(api, ip, header, warnings):
+    api.host.add(104, net0=static_net("192.0.2.4"))
+    write_file(api.host.pve / "firewall/104.fw", f"[OPTIONS]\nenable: 1\n\n{header}\n192.0.2.4\n")
+    assert_success(change(api, "clone", ip=ip), CLONED, warned(warnings, STARTED_CLONE))
+
+
+def test_a_refused_clone_that_has_only_sorted_the_file_is_nothing_done(api):
+    api.host.add(104)
+    api.host.append_to_config(104, "mp0: /srv/media,mp=/media")
+    before = api.host.config_path(104).read_text()
+    assert_error(change(api, "clone"), 409, "nothing_done", details=Mentions("bind"))
+    assert api.host.config_path(104).read_text() != before
+
+
+def test_an_id_in_use_is_incomplete_if_the_source_stays_locked(api):
+    api.host.add(104)
+    api.host.inject("clone", 104, stderr="CT 105 already exists on node 'pve'\n", lock="disk")
+    response = clone_and_meanwhile(api, lambda: api.host.add(105, lock="create"))
+    assert_error(response, 409, "incomplete", details=Mentions("pct unlock 104"))
+    assert "unlock 105" not in response.body["details"], "that is somebody else's clone"
+
+
+def test_advice_appears_once(api):
+    api.host.add(104, running=True)
+    api.host.inject("delsnapshot", 104, stderr="busy\n", lock="snapshot-delete")
+    api.host.inject("start", 105, stderr="startup for container '105' failed\n")
+    details = change(api, "clone").body["details"]
+    (name,) = api.host.snapshots(104)
+    assert details.count("run on node") == 1
+    assert details.endswith(f"'proxmox': pct unlock 104; pct delsnapshot 104 {name}")
+
+
 def clone_while_its_id_is_taken(api):
     """Clone running container 104, and create another container 105 during the snapshot."""
     with api.host.hold("snapshot", 104):
@@ -1189,6 +1391,34 @@ def test_a_clone_that_does_not_fit_its_thin_pool_is_refused(
     assert_error(response, 409, "nothing_done", error=Mentions(storage))
     assert cluster.host.changes() == []
     assert [(call.node, call.argv[-1]) for call in cluster.host.calls("lvs")] == [(node, pool)]
+
+
+@on_both_nodes
+@table(
+    "running, root_gb, data_gb, status",
+    {
+        "a mount point that is too large": (True, 7, 15, 409),
+        "the report counts, and not deleted data": (True, 7, 14, 200),
+        "a stopped source that is too large": (False, 7, 13, 409),
+        "a stopped source that fits": (False, 7, 12, 200),
+        "inactive volumes": (False, None, None, 200),
+    },
+)
+def test_lvs_tells_the_usage_of_volumes_without_a_report(
+    cluster, node, running, root_gb, data_gb, status
+):
+    host = cluster.host
+    host.add(104, node=node, running=running, mp0="second:vm-104-disk-1,mp=/srv,size=64G")
+    host.report_container(104, disk=5 * GIB if running else 0)
+    host.fill_volume("pve/vm-104-disk-0", 8, root_gb, node)
+    host.fill_volume("other/vm-104-disk-1", 64, data_gb, node)
+    host.fill_pool("pve/data", 80, node=node)
+    response = change(cluster, "clone", storage="local-lvm")
+    if status == 200:
+        assert_success(response, CLONED, STARTED_CLONE)
+    else:
+        assert_error(response, 409, "nothing_done", error=Mentions("local-lvm", "pct fstrim 104"))
+        assert host.changes() == []
 
 
 # `before` and `after` are the usage of pve/data in percent, which is also GB.
@@ -2487,6 +2717,7 @@ def test_the_headers_of_an_untrusted_proxy_are_ignored(start):
         ("clone", 255, "unable to clone mountpoint 'mp0' (type bind)", 409),
         ("clone", 255, "clone failed: not enough free space (1073741824 < 8589934592)", 409),
         ("clone", 255, "cluster not ready - no quorum?", 503),
+        ("clone", 255, 'clone failed: lvcreate: "san" has insufficient free space (10)', 409),
         ("destroy", 255, "can't remove CT 104 - protection mode enabled", 409),
         ("start", 255, "you can't start a CT if it's a template", 409),
         ("start", 255, "startup for container '104' failed", 500),
@@ -2518,6 +2749,7 @@ BACKUP_LOCK = "CT is locked (backup)"
 FILE_LOCK = "can't lock file '/run/lock/lxc/pve-config-104.lock' - got timeout"
 OLD_FILE_LOCK = "can't lock file '/var/lock/lxc/pve-config-104.lock' - got timeout"
 STORAGE_LOCK = "can't lock file '/var/lock/pve-manager/pve-storage-zfs' - got timeout"
+MIGRATION_LOCK = "can't lock file '/var/lock/pve-manager/pve-migrate-104' - got timeout"
 WRITE_DENIED = "unable to open file '/etc/pve/nodes/pve/lxc/104.conf.tmp.9' - Permission denied"
 NO_PID = "unable to get PID for CT 104 (not running?)"
 NO_QUORUM = "cluster not ready - no quorum?"
@@ -2586,7 +2818,16 @@ def fail_change(start):
         "clone, storage offline": ("clone", False, f"clone failed: {OFFLINE}", {}, 503),
         "resize, storage offline": ("resize", False, OFFLINE, EXITS_0, 503),
         "stop, no worker": ("stop", True, "got no worker upid - start worker failed", {}, 503),
-        # A notice comes before the refusal.
+        "rollback, replication": ("rollback", False, MIGRATION_LOCK, {}, 409),
+        "rollback with a start, replication": ("rollback", True, MIGRATION_LOCK, STOPS, 409),
+        "rollback, storage offline": ("rollback", False, OFFLINE, {}, 503),
+        "rollback with a start, storage offline": ("rollback", True, OFFLINE, {}, 503),
+        # Noise comes before the refusal.
+        "set, locked after an unknown line": ("set", True, f"odd\n{BACKUP_LOCK}", {}, 409),
+        "snapshot, odd noise": ("snapshot", True, f"got timeout\n{FILE_LOCK}", {}, 409),
+        "snapshot, locked after noise of its task": (
+            "snapshot", True, BACKUP_LOCK, {"stdout": "nestng: property is not defined\n"}, 409
+        ),
         "set, notice of user.cfg": ("set", True, USER_NOTICE + BACKUP_LOCK, {}, 409),
         "start, notice of storage.cfg": ("start", False, STORAGE_NOTICE + NO_QUORUM, {}, 503),
         "resize, notice of a plugin": ("resize", False, PLUGIN_NOTICE + OFFLINE, EXITS_0, 503),
@@ -2633,16 +2874,17 @@ def test_a_failure_without_effect_is_nothing_done(
         "resize, cut off earlier": ("resize", False, "disk is already at specified size", {}, 409),
         "resize, write denied": ("resize", False, WRITE_DENIED, EXITS_0, 500),
         "resize, interrupted": ("resize", True, INTERRUPT, {}, 500),
-        "resize, interrupted after the volume has grown": (
-            "resize", True, INTERRUPT, {**EXITS_0, "works": True}, 500
-        ),
         "resize, unknown error after a notice": ("resize", False, USER_NOTICE + "odd", {}, 500),
         "clone, unknown error": ("clone", False, "clone failed: odd", {}, 500),
         "clone, volume remains": (
             "clone", False, "clone failed: cannot destroy 'tank/x': dataset is busy", {}, 409
         ),
         # The output shows that pct had begun.
-        "set, locked after an unknown line": ("set", True, f"odd\n{BACKUP_LOCK}", {}, 409),
+        "destroy, locked after its stop": (
+            "destroy", True, FILE_LOCK,
+            {**STOPS, "stdout": "forced to stop CT 104 before destroying!\n"}, 409,
+        ),
+        "rollback, storage offline for its start": ("rollback", True, OFFLINE, STOPS, 500),
         "snapshot, cleanup": ("snapshot", True, "no space left", {"stdout": CLEANUP}, 409),
         "snapshot, cleanup with lvremove": (
             "snapshot", True, "no space left", {"stdout": CLEANUP + "lvremove x\n"}, 409
@@ -2713,9 +2955,10 @@ def test_the_arguments_of_a_command_do_not_affect_its_outcome(api, description):
     assert api.host.changes() == [f"pct snapshot 104 new --description {description}"]
 
 
-def test_nobody_is_advised_to_unlock_a_backup(fail_change):
-    response = fail_change("snapshot", True, IN_USE, GETS_LOCKED)
-    assert_error(response, 409, "incomplete", details=Mentions("locked (backup)"))
+@pytest.mark.parametrize("lock", ["backup", "migrate", "mounted", "fstrim", "rollback", "disk"])
+def test_nobody_is_advised_to_remove_a_lock_that_the_command_does_not_set(fail_change, lock):
+    response = fail_change("snapshot", True, IN_USE, {"lock": lock})
+    assert_error(response, 409, "incomplete", details=Mentions(f"locked ({lock})"))
     assert "unlock" not in response.body["details"]
 
 
@@ -2736,6 +2979,9 @@ USAGE = "pct snapshot <vmid> <snapname> [OPTIONS]\n"
         "last line": ("start", "lxc_setup: 1 x\n", "a\nstartup failed\n", "startup failed"),
         "before a wait": ("rollback", "", "odd\ntrying to acquire lock...\n OK\n", "odd"),
         "parameter": ("set", "", f"{BAD_PARAMETER}cores: too many\n{USAGE}", "cores: too many"),
+        "parameter after noise": (
+            "set", "", f"iscsiadm: hotplug\n{BAD_PARAMETER}cores: bad\n{USAGE}", "cores: bad"
+        ),
         "snapname": (
             "snapshot", "", f"{BAD_PARAMETER}snapname: too long\n\n{USAGE}",
             Mentions("snapshot_name: too long", "2 to 40", "starting with a letter"),
@@ -2903,6 +3149,19 @@ def test_a_state_that_ha_has_reached_needs_no_command(api):
         "rollback after HA was told to stop it": (
             {"ha": ("stopped", "started")}, "rollback", 409, "HA"
         ),
+        **{
+            f"{kind} in state {state}": (
+                {"ha": ("started", state), "running": True}, kind, 503, state
+            )
+            for kind in ("reboot", "rollback")
+            for state in ("freeze", "relocate")
+        },
+        **{
+            f"{kind} after HA has given up": (
+                {"ha": ("stopped", "error"), "running": True}, kind, 409, "--state disabled"
+            )
+            for kind in ("reboot", "rollback")
+        },
         "reboot while HA is stopping it": (
             {"ha": ("started", "request_stop"), "running": True}, "reboot", 409, "HA"
         ),
@@ -2943,8 +3202,9 @@ def add_with_two_snapshots(host, storage, *lines):
     """Add a container under HA with the snapshots `old` and `newer`; `lines` go into `old`."""
     rootfs = f"{storage}:vm-104-disk-0,size=8G"
     host.add(104, rootfs=rootfs, parent="newer", **RUNNING_UNDER_HA)
-    host.append_to_config(104, "", "[old]", f"rootfs: {rootfs}", "snaptime: 1", *lines)
-    host.append_to_config(104, "", "[newer]", f"rootfs: {rootfs}", "snaptime: 2", "parent: old")
+    settings = "cores: 2", "memory: 2048", f"rootfs: {rootfs}", "swap: 512"
+    host.append_to_config(104, "", "[old]", *settings, "snaptime: 1", *lines)
+    host.append_to_config(104, "", "[newer]", *settings, "snaptime: 2", "parent: old")
 
 
 @table(
@@ -3022,6 +3282,52 @@ def test_ha_is_not_asked_to_start_a_container_that_a_rollback_left_locked(api):
     assert_error(change(api, "rollback"), 409, "incomplete", details=details)
     assert api.host.changes() == [HA_STOP, "pct rollback 104 old --start 1"]
     assert not api.host.is_running(104)
+
+
+@table(
+    "kind, container, outcome",
+    {
+        "start": ("start", {"ha": "stopped"}, "unknown"),
+        "rollback": ("rollback", RUNNING_UNDER_HA, "incomplete"),
+    },
+)
+def test_a_start_that_fails_under_ha_is_an_error_with_advice_that_ha_accepts(
+    start, kind, container, outcome
+):
+    """Another change gets its turn only when the start has looked, and has decided to wait."""
+    api = start(proxmox={"max_commands": 1}, constants={"SLOW_SECONDS": 600})
+    api.host.add(104, snapshots=["old"], **container)
+    api.host.add(105)
+    api.host.inject("ha-start", 104)
+    with api.host.hold("ha-start", 104):
+        request = api.background(change, api, kind)
+        api.host.wait_until_held("ha-start", 104)
+        assert change(api, "set", 105).status == 200
+    error = Mentions("ha-manager set ct:104 --state disabled")
+    assert_error(request.result(), 409, outcome, error=error, details=TEXT)
+    assert "run on node" not in request.result().body["details"]
+
+
+def test_a_rollback_is_not_told_to_start_a_locked_container_that_ha_has_given_up(api):
+    api.host.add(104, snapshots=["old"], **RUNNING_UNDER_HA)
+    with api.host.hold("ha", 104):
+        request = api.background(change, api, "rollback")
+        api.host.wait_until_held("ha", 104)
+        api.host.add(104, running=True, lock="backup", ha=("stopped", "error"))
+        response = request.result()
+    assert_error(response, 409, "unknown", error=Mentions("--state disabled"), details=TEXT)
+    assert "--state started" not in response.body["details"]
+
+
+def test_a_reboot_waits_for_ha_like_a_start(start):
+    api = start(constants={"STATE_SECONDS": 0})
+    api.host.add(104, **RUNNING_UNDER_HA)
+    api.host.inject("reboot", 104, exit_status=0, running=False)
+    request = api.background(change, api, "reboot")
+    wait_until(lambda: not api.host.is_running(104))
+    api.host.set_ha(104, ("started", "error"))
+    error = Mentions("--state disabled")
+    assert_error(request.result(), 409, "incomplete", error=error, details=TEXT)
 
 
 def test_a_service_with_a_longer_id_is_another_container(api):
@@ -3635,6 +3941,76 @@ def test_an_unmounted_cluster_file_system_is_unavailable_and_not_empty(api):
     assert_error(change(api, "set"), 503, "nothing_done")
 
 
+@contextlib.contextmanager
+def unmounted(api):
+    """Let /etc/pve be empty for a daemon from `start_with_a_view`; the commands go on."""
+    view = api.host.directory / "view"
+    for target in ("vzdump", "pve"):
+        (api.host.directory / "link").symlink_to(target)
+        (api.host.directory / "link").rename(view)
+        if target != "pve":
+            yield
+
+
+def start_with_a_view(start, **options):
+    """Start a daemon that sees /etc/pve through a link."""
+    api = start(**options)
+    (api.host.directory / "view").symlink_to("pve")
+    reload_with(api, proxmox={"pve_dir": str(api.host.directory / "view")})
+    return api
+
+
+def outage_after(api, command, kind, **parameters):
+    """Request a change, and unmount /etc/pve for a moment when one of its commands ends."""
+    with contextlib.ExitStack() as outage:
+        with api.host.hold(command, 104):
+            request = api.background(change, api, kind, **parameters)
+            api.host.wait_until_held(command, 104)
+            outage.enter_context(unmounted(api))
+            commands = api.host.changes()
+        time.sleep(0.5)
+        assert api.host.changes() == commands, "the next command waits, too"
+    return request.result()
+
+
+@pytest.mark.parametrize("command", ["snapshot", "clone", "delsnapshot"])
+def test_a_clone_survives_an_outage_of_the_cluster_file_system(start, command):
+    api = start_with_a_view(start)
+    api.host.add(104, running=True, net0=static_net("192.0.2.4"))
+    assert_success(outage_after(api, command, "clone", ip="192.0.2.9/24"), CLONED, STARTED_CLONE)
+    assert ",ip=192.0.2.9/24," in api.host.config(105)["net0"]
+
+
+def test_a_rollback_under_ha_survives_an_outage_of_the_cluster_file_system(start):
+    api = start_with_a_view(start)
+    api.host.add(104, snapshots=["old"], **RUNNING_UNDER_HA)
+    assert_success(outage_after(api, "ha", "rollback"), ROLLED_BACK)
+    assert api.host.changes() == [HA_STOP, "pct rollback 104 old --start 1"]
+
+
+def test_a_change_gives_up_if_the_outage_lasts(start):
+    api = start_with_a_view(start, constants={"OUTAGE_SECONDS": 0.1})
+    api.host.add(104)
+    with contextlib.ExitStack() as outage:
+        with api.host.hold("clone", 104):
+            request = api.background(change, api, "clone", ip="dhcp")
+            api.host.wait_until_held("clone", 104)
+            outage.enter_context(unmounted(api))
+        response = request.result()
+    assert_error(response, 500, "incomplete", details=Mentions("pct clone"), data=STOPPED_CLONE)
+
+
+def test_a_missing_file_is_empty_only_while_the_cluster_file_system_is_mounted(
+    monkeypatch, tmp_path
+):
+    proxmox = module.ProxmoxConfig(pve_dir=str(tmp_path))
+    monkeypatch.setattr(module, "config", module.Config(proxmox=proxmox))
+    with pytest.raises(module.ApiError, match="not mounted"):
+        module.ha_state(104)
+    (tmp_path / ".members").touch()
+    assert module.ha_state(104) is None
+
+
 def make_hang(path):
     """Replace a file with a FIFO: opening it blocks."""
     path.unlink(missing_ok=True)
@@ -3883,6 +4259,14 @@ def test_a_refusal_on_another_node_is_nothing_done(cluster):
     cluster.host.inject("set", 104, stdout="vm 104 - a notice\n", stderr=BACKUP_LOCK + "\n")
     details = f"vm 104 - a notice\n{BACKUP_LOCK}"
     assert_error(change(cluster, "set"), 409, "nothing_done", error=BACKUP_LOCK, details=details)
+
+
+def test_what_the_shell_of_another_node_prints_changes_no_verdict(cluster):
+    cluster.host.add(104, node="pve2")
+    cluster.host.set_bashrc("echo Welcome; echo 'tput: No value for TERM' >&2")
+    assert_success(change(cluster, "resize"), GROWN, {"warnings": ["tput: No value for TERM"]})
+    cluster.host.inject("resize", 104, exit_status=0, stderr=OFFLINE + "\n")
+    assert_error(change(cluster, "resize"), 503, "nothing_done", error=OFFLINE, details=TEXT)
 
 
 def test_pct_that_is_killed_on_another_node_is_unknown(cluster):
@@ -4983,6 +5367,20 @@ def test_the_address_of_the_default_route_comes_first(api, init_pid, cgroup):
 
 
 @table(
+    "options, first",
+    {
+        "static": ("ip=192.0.2.200/24", "192.0.2.200"),
+        "DHCP": ("ip=dhcp", "192.0.2.7"),
+        "static only for IPv6": ("ip=dhcp,ip6=2001:db8::5/64", "192.0.2.7"),
+    },
+)
+def test_the_configured_address_of_an_interface_comes_first(api, network, init_pid, options, first):
+    network.ip("address add 192.0.2.200/24 dev eth0", "address add 2001:db8::5/64 dev eth0 nodad")
+    add_with_init(api.host, init_pid, net0=f"name=eth0,{options}")
+    assert get_data(api, "/resource/vm/status?vm_id=104")["addresses"][0] == first
+
+
+@table(
     "interface, net0",
     {
         "bridge": ("br-lan", "name=eth0,bridge=vmbr0"),
@@ -5123,12 +5521,12 @@ def test_with_tls_other_plain_http_requests_are_sent_to_https(start, network, ce
 
 # The API's description of itself, and the README
 
-READ_ONLY_HEADING = "\n# From here on, nothing acts"
+READ_ONLY_HEADING = "From here on, nothing acts"
 
 
 def read_only_line():
     """Return the line of the module below which nothing changes the host."""
-    before, heading, _ = MODULE.read_text().partition(READ_ONLY_HEADING)
+    before, heading, _ = MODULE.read_text().partition(f"\n# {READ_ONLY_HEADING}")
     assert heading
     return 1 + before.count("\n")
 
@@ -5140,10 +5538,9 @@ def read_only_nodes():
     return [node for node in nodes if getattr(node, "lineno", 0) > line]
 
 
-def test_the_readme_says_how_much_of_the_module_can_change_the_host():
+def test_the_readme_names_the_heading_above_which_the_module_acts():
     readme = " ".join((HERE / "README.md").read_text().split())
-    stated = re.search(r"the first (\d+) lines of `lxc_autoscale_api.py`", readme)
-    assert read_only_line() <= int(stated[1]) < read_only_line() + 99
+    assert f'"{READ_ONLY_HEADING}"' in readme.partition("## ")[0]
 
 
 def test_the_read_only_part_starts_no_process_and_changes_no_file():
@@ -5846,16 +6243,22 @@ COMMANDS = {name: each for name, each in vars(module).items() if isinstance(each
         ),
         "refusal": ([step(module.SET, BACKUP_LOCK)], ALWAYS_NOTHING_DONE),
         "refusal amid noise and notices": (
-            [step(module.SET, f"{LOCK_WAIT}{BACKUP_LOCK}\n{USER_NOTICE}", STORAGE_NOTICE)],
+            [step(module.SET, f"{USER_NOTICE}odd\n{BACKUP_LOCK}\n{LOCK_WAIT}", STORAGE_NOTICE)],
             ALWAYS_NOTHING_DONE,
         ),
-        "refusal after output": ([step(module.SET, BACKUP_LOCK, "odd")], ALWAYS_INCOMPLETE),
+        "early check after output": ([step(module.SET, BACKUP_LOCK, "odd")], ALWAYS_NOTHING_DONE),
+        "refusal after output": ([step(module.ROLLBACK, BACKUP_LOCK, "odd")], ALWAYS_INCOMPLETE),
+        "refusal after a preamble": (
+            [step(module.ROLLBACK, BACKUP_LOCK, STORAGE_NOTICE)],
+            NOTHING_DONE_IF_UNCHANGED,
+        ),
+        "pct gave up after output": ([step(module.CLONE, "got timeout", "odd")], ALWAYS_UNKNOWN),
         "refusal that may be a second check": (
             [step(module.SNAPSHOT, FILE_LOCK)],
             NOTHING_DONE_IF_UNCHANGED,
         ),
         "a backup before a snapshot": ([step(module.SNAPSHOT, BACKUP_LOCK)], ALWAYS_NOTHING_DONE),
-        "refusal of a storage": ([step(module.RESIZE, OFFLINE, "", 0)], NOTHING_DONE_IF_UNCHANGED),
+        "refusal of a storage": ([step(module.RESIZE, OFFLINE)], NOTHING_DONE_IF_UNCHANGED),
         "pct gave up": ([step(module.SNAPSHOT, "lvcreate: got timeout")], ALWAYS_UNKNOWN),
         "a command that declares nothing": (
             [step(module.Command("pct new"), BACKUP_LOCK)],
@@ -5881,19 +6284,16 @@ def test_a_container_that_has_only_stopped_has_changed():
 
 
 @table(
-    "command, exit_status, stderr, has_failed, error",
+    "exit_status, stderr, error",
     {
-        "success with a warning": (module.SET, 0, "odd\n", False, ""),
-        "resize with an error": (module.RESIZE, 0, "odd\n", True, "odd"),
-        "resize with a notice": (module.RESIZE, 0, LOCK_WAIT + USER_NOTICE, False, ""),
-        "a notice after the error": (module.SET, 2, f"a\nb\n{USER_NOTICE}", True, "b"),
-        "only a notice": (module.SET, 2, USER_NOTICE, True, USER_NOTICE.strip()),
-        "no output": (module.SET, 2, "", True, ""),
+        "success with a warning": (0, "odd\n", None),
+        "noise before the error": (2, f"{USER_NOTICE}a\nb\n", "b"),
+        "a wait for a lock after the error": (2, f"a\n{LOCK_WAIT}", "a"),
+        "no output": (2, "", ""),
     },
 )
-def test_whether_and_why_a_step_has_failed(command, exit_status, stderr, has_failed, error):
-    ended = step(command, stderr, exit_status=exit_status)
-    assert (ended.has_failed, ended.error) == (has_failed, error)
+def test_the_error_of_a_step_is_the_last_line_of_stderr(exit_status, stderr, error):
+    assert step(module.SET, stderr, exit_status=exit_status).error == error
 
 
 # Pure functions: the rate limiter

@@ -21,7 +21,10 @@ ROOT = os.path.dirname(os.path.dirname(os.path.abspath(sys.argv[0])))
 CGROUP_FILES = {
     "cpu.stat": "usage_usec 31815106\nuser_usec 17492164\nsystem_usec 14322942\n",
     "memory.current": "629145600\n",
-    "memory.stat": "anon 471859200\nfile 104857600\nshmem 52428800\n",
+    "memory.stat": (
+        "anon 471859200\nfile 104857600\nshmem 52428800\n"
+        "inactive_file 31457280\nactive_file 20971520\nunevictable 0\n"
+    ),
     "memory.swap.current": "7340032\n",
     "memory.events": "low 0\nhigh 0\nmax 0\noom 6\noom_kill 5\n",
     "io.stat": (
@@ -120,20 +123,29 @@ def format_config(sections):
 
 
 def is_running(root, vm_id):
-    return os.path.isdir(f"{root}/cgroup/lxc/{vm_id}")
+    """Like pct, go by the command socket."""
+    return f"/{vm_id}/command\n" in read_file(f"{root}/unix")
+
+
+def set_command_socket(root, vm_id, is_open):
+    line = f"0000000000000000: 00000002 00000000 00010000 0001 01 7 @/var/lib/lxc/{vm_id}/command\n"
+    with Lock(root, "sockets"):
+        others = read_file(f"{root}/unix").replace(line, "")
+        write_file(f"{root}/unix", others + line if is_open else others)
 
 
 def set_running(root, vm_id, running):
-    """Create or remove a container's cgroup, atomically."""
+    """Create or remove a container's cgroup, atomically, and LXC's command socket."""
+    set_command_socket(root, vm_id, running)
     cgroup = f"{root}/cgroup/lxc/{vm_id}"
     spare = f"{root}/spare/{vm_id}.{os.urandom(4).hex()}"
-    if running and not is_running(root, vm_id):
+    if running and not os.path.isdir(cgroup):
         os.makedirs(f"{spare}/ns/init.scope")
         for name, text in CGROUP_FILES.items():
             with open(f"{spare}/{name}", "wb") as file:
                 file.write(text.encode())
         os.rename(spare, cgroup)
-    elif not running and is_running(root, vm_id):
+    elif not running and os.path.isdir(cgroup):
         os.rename(cgroup, spare)
 
 
@@ -161,7 +173,8 @@ def write_vmlist(root):
 def update_ha(root, vm_id, **changes):
     """Change an HA service, and write the files in /etc/pve/ha.
 
-    A service has a `requested` state, a current `state`, and a queued `command`.
+    A service has a `requested` state, a current `state`, a queued `command`, and the flag
+    `running`, which the manager sets only after a start has worked.
     """
     import json
 
@@ -176,7 +189,9 @@ def update_ha(root, vm_id, **changes):
             resources += f"ct: {service_id}\n\tgroup a\n\tstate {service['requested']}\n\n"
             commands += service["command"]
             node, _ = guests.get(service_id, ("", ""))
-            status["service_status"][f"ct:{service_id}"] = {"node": node, "state": service["state"]}
+            flag = {"running": 1} if service["running"] else {}
+            row = {"node": node, "state": service["state"], **flag}
+            status["service_status"][f"ct:{service_id}"] = row
         if os.path.exists(f"{root}/state/ha-disarmed"):
             status["disarm"] = {"mode": "ignore"}
         write_file(f"{root}/pve/ha/resources.cfg", resources)
@@ -236,6 +251,8 @@ def ha_service(vm_id):
 
 def request_from_ha(vm_id, goal, timeout="0"):
     """File a request and return. A child process, the HA manager, carries it out later."""
+    if ha_service(vm_id)["state"] == "error":
+        raise CommandError(f"service 'ct:{vm_id}' in error state, must be disabled and fixed first")
     if goal == "started":
         update_ha(ROOT, vm_id, requested="started")
     else:
@@ -246,13 +263,27 @@ def request_from_ha(vm_id, goal, timeout="0"):
     try:
         time.sleep(HA_DELAY_SECONDS)
         wait_while_held("ha", vm_id)
-        if goal == "stopped" and ha_service(vm_id)["state"] != "started":
+        if goal == "started":
+            start_by_ha(vm_id)
+        elif ha_service(vm_id)["state"] != "started":
             update_ha(ROOT, vm_id, command="")  # HA drops the request
         else:
-            set_running(ROOT, vm_id, goal == "started")
-            update_ha(ROOT, vm_id, requested=goal, state=goal, command="")
+            set_running(ROOT, vm_id, False)
+            update_ha(ROOT, vm_id, requested="stopped", state="stopped", command="", running=False)
     finally:
         os._exit(0)
+
+
+def start_by_ha(vm_id):
+    """HA says `started` before it tries. A start that fails has processes for a moment."""
+    update_ha(ROOT, vm_id, state="started", running=False)
+    set_running(ROOT, vm_id, True)
+    wait_while_held("ha-start", vm_id)
+    if injected_fault("ha-start", vm_id):
+        set_running(ROOT, vm_id, False)
+        update_ha(ROOT, vm_id, state="error")
+    else:
+        update_ha(ROOT, vm_id, running=True)
 
 
 def ha_manager(arguments):
@@ -397,8 +428,11 @@ def pct_resize(options, vm_id, disk, size):
     new_size = f"{new // 1024**power}{'KMGT'[power]}"
     container.config[disk] = set_option(container.config[disk], "size", new_size)
     container.save()
-    print(f"  Size of logical volume pve/vm-{vm_id}-disk-0 changed from {old_size}iB.")
-    print(f"  Logical volume pve/vm-{vm_id}-disk-0 successfully resized.")
+    if "subvol-" not in container.config[disk]:  # ZFS has no file system to grow, and is silent
+        volume = f"pve/vm-{vm_id}-disk-0"
+        print(f"  Size of logical volume {volume} changed from {old_size}iB.")
+        print(f"  Logical volume {volume} successfully resized.")
+        print(f"The filesystem on /dev/{volume} is now {new // 4} (4k) blocks long.\n")
 
 
 def pct_snapshot(options, vm_id, name):
@@ -459,6 +493,10 @@ def pct_rollback(options, vm_id, name):
 def pct_clone(options, vm_id, new_id):
     source = Container(vm_id, 255)
     source.check_lock()
+    source.save()  # it locks the source before its checks, which sorts the file
+    for key, value in source.config.items():
+        if key.startswith("mp") and value.startswith("/"):
+            raise CommandError(f"unable to clone mountpoint '{key}' (type bind)", 2)
     guests = list_guests(ROOT)
     if new_id in guests:
         node, kind = guests[new_id]
@@ -481,6 +519,8 @@ def pct_clone(options, vm_id, new_id):
     path = f"{ROOT}/pve/nodes/{this_node()}/lxc/{new_id}.conf"
     write_file(path, f"hostname: {config['hostname']}\nlock: create\n")
     write_vmlist(ROOT)
+    if firewall := read_file(f"{ROOT}/pve/firewall/{vm_id}.fw"):
+        write_file(f"{ROOT}/pve/firewall/{new_id}.fw", firewall)
     source.run_task("clone", lock="disk")
     source.save()
     write_file(path, format_config({"": config}))
@@ -497,6 +537,8 @@ def pct_destroy(options, vm_id):
     container.check_lock()
     if container.running and options.get("force") != "1":
         raise CommandError(f"unable to destroy CT {vm_id} - container is running")
+    if container.running:
+        print(f"forced to stop CT {vm_id} before destroying!")
     set_running(ROOT, vm_id, False)
     container.run_task("destroy", lock="destroyed")
     os.unlink(container.path)
@@ -582,6 +624,9 @@ def pct(arguments):
     target = positional[0] if positional else "all"
     fault = injected_fault(command, target)
     log_call()
+    print(read_file(f"{ROOT}/state/noise", ""), end="", file=sys.stderr, flush=True)
+    if not os.path.exists(f"{ROOT}/pve/.members"):
+        raise CommandError("Unable to load access control list: Connection refused")
     if command not in PCT_COMMANDS:
         raise CommandError(f"ERROR: unknown command 'pct {command}'")
     if not fault:
@@ -621,7 +666,7 @@ LC_ALL=$LC_ALL" "${{0##*/}}" "$@" '{END_OF_CALL}' >"$root/spare/call.$$"
 cat "$root/spare/call.$$" >>"$root/calls"
 """
 
-# Print the requested columns of a thin pool, with sizes in bytes.
+# Print the requested columns of a thin pool or volume, with sizes in bytes.
 LVS = r"""
 [ ! -e "$root/faults/lvs.all" ] || exec "$root/lib/lvs"
 [ "$# $1 $2 $3 $4" = "6 --noheadings --nosuffix --units=b -o" ] ||
@@ -643,6 +688,7 @@ SSH = r"""
 while [ "$2" != -- ]; do shift; done
 read -r node <"$root/addresses/${1#root@}" || exit 255
 shift 2
+[ ! -e "$root/state/bashrc" ] || . "$root/state/bashrc"
 umask 077
 set -- env -i "PATH=$root/bin" "SIMULATED_NODE=$node" "TMPDIR=$root/tmp" sh -c "$*"
 if [ -e "$root/faults/ssh.$node" ] || [ -e "$root/holds/ssh.$node" ]; then

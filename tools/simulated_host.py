@@ -4,9 +4,11 @@ The directory contains:
 
     bin/        the simulated commands; this is the daemon's whole PATH
     pve/        /etc/pve
-    cgroup/     /sys/fs/cgroup; a container is running if it has a directory in cgroup/lxc
+    cgroup/     /sys/fs/cgroup; a running container has a directory in cgroup/lxc
     vzdump/     /var/log/vzdump
     meminfo     /proc/meminfo
+    swappiness  /proc/sys/vm/swappiness
+    unix        /proc/net/unix, with the command socket of each running container
     calls       a log of the commands that were started
     faults/     failures that a test has injected
     holds/      commands that a test is holding
@@ -152,9 +154,11 @@ class Host:
             write_script(self.directory / "bin" / name, text)
 
     def _create_state(self):
-        for name in ("pve/ha", "cgroup/lxc", "faults", "holds", "state", "vzdump"):
+        for name in ("pve/firewall", "pve/ha", "cgroup/lxc", "faults", "holds", "state", "vzdump"):
             (self.directory / name).mkdir(parents=True)
         (self.directory / "calls").write_bytes(b"")
+        (self.directory / "unix").write_text("Num RefCount Protocol Flags Type St Inode Path\n")
+        (self.directory / "swappiness").write_text("60\n")
         for node in self.nodes or [self.name]:
             self.add_node_directory(node)
             for pool in THIN_POOLS:
@@ -299,7 +303,8 @@ class Host:
     def set_ha(self, vm_id, states):
         """Put a container under HA: `states` is (requested, current), or one state for both."""
         requested, state = (states, states) if isinstance(states, str) else states
-        commands.update_ha(self.directory, vm_id, requested=requested, state=state)
+        running = state == "started" and self.is_running(vm_id)
+        commands.update_ha(self.directory, vm_id, requested=requested, state=state, running=running)
 
     def disarm_ha(self):
         """Do what `ha-manager crm-command disarm-ha ignore` does."""
@@ -312,15 +317,24 @@ class Host:
 
         `health` is the ninth character of lv_attr, such as M for read-only metadata.
         """
-        name = f"pool.{node or self.name}.{pool.replace('/', '.')}"
+        self._set_thin(node, pool, 100, data_percent, metadata_percent, f"twi-aotz{health}-")
+
+    def fill_volume(self, volume, size_gb, used_gb, node=None):
+        """Set the usage of a thin volume, such as "pve/vm-104-disk-0". None makes it inactive."""
+        if used_gb is None:
+            self._set_thin(node, volume, size_gb, None, None, "Vwi---tz--")
+        else:
+            self._set_thin(node, volume, size_gb, 100 * used_gb / size_gb, None, "Vwi-aotz--")
+
+    def _set_thin(self, node, name, size_gb, data_percent, metadata_percent, attributes):
         columns = {
-            "lv_size": str(100 * GIB),
-            "data_percent": f"{data_percent:.2f}",
-            "metadata_percent": f"{metadata_percent:.2f}",
-            "lv_attr": f"twi-aotz{health}-",
+            "lv_size": str(size_gb * GIB),
+            "data_percent": "" if data_percent is None else f"{data_percent:.2f}",
+            "metadata_percent": "" if metadata_percent is None else f"{metadata_percent:.2f}",
+            "lv_attr": attributes,
         }
-        lines = [f"{column} {value}\n" for column, value in columns.items()]
-        write_file(self.directory / "state" / name, "".join(lines))
+        path = self.directory / f"state/pool.{node or self.name}.{name.replace('/', '.')}"
+        write_file(path, "".join(f"{column} {value}\n" for column, value in columns.items()))
 
     def report_container(self, vm_id, version=9, age=0, **values):
         """Broadcast a container's usage as pvestatd of that Proxmox VE version does."""
@@ -380,7 +394,7 @@ class Host:
         `command` and `target` are a pct command and a container id, ("ssh", node),
         ("list", "all") or ("lvs", "all"). A negative exit status is a signal. The command does its
         normal work first only if `works` is true. `lock` and `running` are the state in which it
-        leaves the container.
+        leaves the container. With ("ha-start", id), HA fails to start a container and gives up.
         """
         fault = {
             "exit_status": exit_status,
@@ -392,6 +406,14 @@ class Host:
         }
         commands.write_record(self.directory / f"faults/{command}.{target}", fault)
 
+    def add_noise(self, text):
+        """Let every call of pct begin by printing this on stderr, as some storage plugins do."""
+        write_file(self.directory / "state/noise", text)
+
+    def set_bashrc(self, script):
+        """Let root's shell on the other nodes run this before each command."""
+        write_file(self.directory / "state/bashrc", script)
+
     def clear_fault(self, command, target):
         (self.directory / f"faults/{command}.{target}").unlink()
 
@@ -399,7 +421,8 @@ class Host:
     def hold(self, command, target):
         """Block a command in the middle of its work until the `with` block ends.
 
-        The arguments are those of `inject`; ("ha", id) blocks the HA manager.
+        The arguments are those of `inject`; ("ha", id) blocks the HA manager before it acts, and
+        ("ha-start", id) while it starts a container.
         """
         path = self.directory / f"holds/{command}.{target}"
         (self.directory / f"state/held.{command}.{target}").unlink(missing_ok=True)
