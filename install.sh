@@ -3,8 +3,8 @@
 #
 #   sh install.sh                install or upgrade, and start the service
 #   sh install.sh --tls          the same, and show how to enable TLS in an older configuration
-#   sh install.sh --uninstall    remove the service, but keep its configuration and logs
-#   sh install.sh --purge        remove the service, its configuration, API key and logs
+#   sh install.sh --uninstall    remove the service, but keep its configuration, records and logs
+#   sh install.sh --purge        remove the service, its configuration, API key, records and logs
 #   sh install.sh --help         print this help
 #
 # A new installation gets a random API key and uses this node's TLS certificate. An upgrade keeps
@@ -91,14 +91,15 @@ if [ "${1:-}" = --uninstall ] || [ "${1:-}" = --purge ]; then
     ! grep -qs '[1-9]' "$DESTDIR/sys/fs/cgroup/system.slice/$NAME.service/cgroup.procs" ||
         echo "A change is still running. It will finish, and its result will be in the log."
     [ "$1" = --purge ] ||
-        { echo "Removed $NAME. $SETTINGS and the logs were kept; --purge removes them."; exit; }
+        { echo "Removed $NAME. $SETTINGS, the records and the logs were kept; --purge removes them."; exit; }
     rm -rf "$SETTINGS" "$SETTINGS.new" "$SETTINGS.tmp" "$UNIT.d" "$DESTDIR/etc/cron.d/$NAME"
     rm -f "${SETTINGS%/*}/api_key" # the unit proposes this file for a credential
+    rm -rf "$DESTDIR/var/lib/${NAME:?}" # the records of operations
     rmdir "${SETTINGS%/*}" 2>/dev/null || true
     for log in autoscaleapi autoscaleapi_access autoscaleapi_error; do
         rm -f "$DESTDIR/var/log/$log.log" "$DESTDIR/var/log/$log.log"[.-][0-9]*
     done
-    echo "Removed $NAME, its configuration and its logs."
+    echo "Removed $NAME, its configuration, its records and its logs."
     exit
 fi
 

@@ -11,6 +11,7 @@ that starts a process, changes a container or writes a file other than a log is 
     endpoints        what is done to a container (called a "VM" in responses)
     Change           the commands of one request, and what they left behind
     OperationQueue   when a change begins, and who waits for it
+    Records          the operations in $STATE_DIRECTORY, which outlive the process
     outcome_of       what became of a change that failed
     execute          the only place that starts a process
 
@@ -49,7 +50,7 @@ import time
 from bisect import bisect_left
 from collections import OrderedDict, defaultdict, deque
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import Future, ThreadPoolExecutor
 from concurrent.futures import TimeoutError as FutureTimeout
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field, fields, is_dataclass, replace
@@ -58,6 +59,7 @@ from functools import cached_property, lru_cache, partial, wraps
 from glob import glob
 from http.server import ThreadingHTTPServer
 from itertools import accumulate
+from operator import attrgetter
 from queue import Empty, SimpleQueue
 from socketserver import BaseRequestHandler, TCPServer
 from types import SimpleNamespace
@@ -80,7 +82,7 @@ from typing import (
 )
 from urllib.parse import parse_qsl, unquote
 
-VERSION = "1.4.0"
+VERSION = "1.5.0"
 CONFIG_PATH = "/etc/lxc_autoscale_ml/lxc_autoscale_api.yaml"
 SAMPLE_KEY = "your-secret-api-key"
 
@@ -92,8 +94,9 @@ MAX_BODY = 65536  # bytes of a body
 MAX_CONFIG = 1 << 20  # bytes of the configuration file
 MAX_DETAILS = 4000  # characters of a command's output in a response
 MAX_CLIENTS = 5000  # clients that the rate limiter counts one by one
-MAX_OPERATIONS = 1000  # that are remembered, and that may wait without a client
+MAX_OPERATIONS = 1000  # that are remembered after their end, and that may wait without a client
 MAX_QUEUE = 100  # operations that may run or wait for one container
+SPARE_COMMANDS = 16  # beyond proxmox.max_commands, if that many commands hang
 MAX_SSH = 4  # reads of another node's status at once: its sshd drops logins if there are many
 MAX_LOG_LINES = 20000  # log lines that wait to be written
 
@@ -101,9 +104,10 @@ FILE_SECONDS = 5  # for Proxmox's files to be read
 REPLACE_SECONDS = 0.2  # for a file that Proxmox replaces to be there again
 OUTAGE_SECONDS = 30  # for /etc/pve or a node to be back, if a change has begun
 REPORT_SECONDS = 60  # after which a node's report is too old; one comes every 10 s
+RECORD_SECONDS = 5  # for the record of an operation to be written
 TURN_SECONDS = 60  # for an operation to wait for its turn
 QUEUE_SECONDS = 3600  # the same, if its client does not wait (202)
-SLOW_SECONDS = 30  # after which a command no longer keeps power requests and scaling waiting
+SLOW_SECONDS = 30  # after which a command no longer counts against proxmox.max_commands
 STATE_SECONDS = 3  # for a container to run or have stopped after its command
 HA_SECONDS = 300  # the same, if Proxmox HA has to do it
 CERTIFICATE_SECONDS = 86400  # after which the certificate is read again
@@ -1000,37 +1004,39 @@ class Change:
 # The queue of operations: when a change begins, and who waits for it
 
 
+@dataclass(eq=False)
 class Operation:
-    """A client's request for a change. It goes on if its client disconnects or times out.
+    """A client's request for a change. It goes on if its client disconnects or times out."""
 
-    Only the queue changes an operation, under its lock.
-    """
-
-    def __init__(
-        self, route: Endpoint, parameters: JSON, client: str, idempotency_key: str
-    ) -> None:
-        self.id = os.urandom(8).hex()
-        self.route = route
-        self.parameters = parameters  # as they were sent
-        self.client = client  # its address, and the fingerprint of its API key
-        self.idempotency_key = idempotency_key  # empty if there is none
-        self.vm_id: int = parameters["vm_id"]
-        self.clone_id: int | None = parameters.get("new_vm_id")  # given, or reserved later
-        self.is_async = False  # it begins even if no client waits for it
-        self.waiters: set[Callable[[], bool]] = set()  # each tells if its client has disconnected
-        self.ahead: list[Operation] = []  # earlier, unfinished operations on the same containers
-        self.is_busy = False  # it counts against proxmox.max_commands
-        self.last_command = 0.0  # when its turn or its last command began
-        self.requested = time.monotonic()
-        self.began: float | None = None
-        self.ended: float | None = None
-        self.epoch = time.time() - self.requested  # added to these times, it gives the time of day
-        self.result: Result | None = None
-        self.done = threading.Event()
+    route: Endpoint
+    parameters: JSON  # as they were sent
+    client: str  # its address, and the fingerprint of its API key
+    idempotency_hash: str  # of its Idempotency-Key; empty if there is none
+    request_hash: str  # of its path and parameters
+    clone_id: int | None  # given, or reserved later
+    process: str  # that carries it out; see `identify`
+    id: str = field(default_factory=lambda: os.urandom(8).hex())
+    requested: float = field(default_factory=time.monotonic)
+    began: float | None = None
+    ended: float | None = None
+    result: Result | None = None
+    # The rest is not recorded. Added to the times above, `epoch` gives the time of day.
+    epoch: float = field(default_factory=lambda: time.time() - time.monotonic())
+    is_async: bool = False  # it begins even if no client waits for it
+    waiters: set[Callable[[], bool]] = field(default_factory=set)  # is the client disconnected?
+    busy_since: float | None = None  # its last command began then; None while it only waits
+    macs: set[str] | None = None  # of its container on arrival, if that existed
+    creators: list[Operation] = field(default_factory=list)  # pending clones with its vm_id
+    clone_macs: set[str] | None = None  # of the clone that it has created
+    done: threading.Event = field(default_factory=threading.Event)
 
     def __str__(self) -> str:
         shown = "".join(f" {name}={json.dumps(value)}" for name, value in self.arguments.items())
         return f"{self.route.method} {self.route.path}{shown}"
+
+    @cached_property
+    def vm_id(self) -> int:
+        return int(self.parameters["vm_id"])
 
     @property
     def vm_ids(self) -> list[int]:
@@ -1046,16 +1052,17 @@ class Operation:
         return self.result is not None and self.result.outcome == NOTHING_DONE
 
 
+def admit(operation: Operation) -> None:
+    """Check a new operation, and note its container: another may get the id while it waits."""
+    operation.route.check(**operation.parameters)
+    with suppress(NoSuchContainer):  # that is reported when its turn has come
+        operation.macs = find(operation.vm_id).mac_addresses()
+
+
 def carry_out(operation: Operation) -> Result:
-    """Wait for an operation's turn, check that it may still be done, and change the container."""
+    """Check that an operation whose turn has come may still be done, and change the container."""
     route, vm_id = operation.route, operation.vm_id
     try:
-        # It may wait for an hour, in which another container may get the same id.
-        creators = operations.creators_of(operation)
-        macs_when_queued = None
-        with suppress(NoSuchContainer):  # that is reported when its turn has come
-            macs_when_queued = find(vm_id).mac_addresses()
-        operations.wait_for_turn(operation)
         route.check(**operation.parameters)  # the configuration may have been reloaded
         node = find(vm_id).node
         if not cluster().is_quorate and (route.needs_quorum or ha_state(vm_id)):
@@ -1064,202 +1071,475 @@ def carry_out(operation: Operation) -> Result:
         if "new_vm_id" in route.parameters and not operation.clone_id:
             operations.reserve_id(operation, free_ids())
         before = fetch_containers(node, operation.vm_ids)
-        refuse_if_replaced(before[vm_id], macs_when_queued, creators)
+        refuse_if_replaced(before[vm_id], operation)
+        records.wait_until_begun(operation)
     except ApiError as error:
         return failure(error, NOTHING_DONE)
     change = Change(vm_id, before, partial(operations.set_busy, operation))
     return change.apply(route.call, operation.arguments)
 
 
-def refuse_if_replaced(ct: Container, macs: set[str] | None, creators: list[Operation]) -> None:
+def refuse_if_replaced(ct: Container, operation: Operation) -> None:
     """Raise 409 if the id now belongs to another container than the request was meant for."""
-    if creators:
-        if all(creator.did_nothing for creator in creators):
+    macs = operation.macs
+    if operation.creators:
+        created = [each.clone_macs for each in operation.creators if each.clone_macs is not None]
+        if not created:
             raise ApiError(409, f"VM {ct.vm_id} is not the clone that this request was queued for")
-    elif macs is None:
+        macs = created[-1]
+    if macs is None:
         raise ApiError(409, f"VM {ct.vm_id} did not exist yet when this request was queued")
-    elif ct.mac_addresses() != macs and not ct.mac_addresses() & macs:
+    if ct.mac_addresses() != macs and not ct.mac_addresses() & macs:
         reason = "its MAC addresses changed while this request was queued"
         raise ApiError(409, f"VM {ct.vm_id} seems to have been replaced: {reason}")
 
 
+def find_clone_macs(result: Result) -> set[str] | None:
+    """Return what identifies the clone that a change has left, also if the change then failed."""
+    cloned = result.error.get("data") if result.error else result.data
+    with suppress(ApiError):
+        return find(cloned["vm_id"]).mac_addresses() if cloned else None
+    return None
+
+
+class Capacity:
+    """Counts the commands that run, for one pass over the queue."""
+
+    def __init__(self, running: Iterable[Operation]) -> None:
+        self.limit = config.proxmox.max_commands or max(4, 2 * (os.cpu_count() or 1))
+        self.slow_before = time.monotonic() - SLOW_SECONDS
+        self.recent: list[Operation] = []
+        self.slow: list[Operation] = []
+        self.heavy: list[Operation] = []  # recent or slow
+        for operation in running:
+            self.add(operation)
+
+    def add(self, operation: Operation) -> None:
+        if operation.busy_since is not None:
+            is_recent = operation.busy_since > self.slow_before
+            (self.recent if is_recent else self.slow).append(operation)
+            if operation.route.is_heavy:
+                self.heavy.append(operation)
+
+    def blockers(self, operation: Operation) -> list[Operation]:
+        """Return the operations whose commands leave no room for this one."""
+        limit = self.limit
+        if operation.route.is_heavy:
+            if len(self.heavy) >= max(1, limit * 3 // 4):  # the rest is for power and scaling
+                return self.heavy
+        elif len(self.slow) >= limit and operation.requested < self.slow_before:
+            limit += SPARE_COMMANDS  # so many commands hang that the recent ones probably do, too
+        return self.recent if len(self.recent) >= limit else []
+
+
 class OperationQueue:
-    """Runs the operations of each container in order, and limits how many commands run at once."""
+    """Runs the operations of each container in order, and limits how many commands run at once.
+
+    Only `schedule` begins or cancels an operation. Nothing here waits for a file under the lock.
+    """
 
     def __init__(self) -> None:
-        self.lock = threading.Condition()  # notified when an operation may have got its turn
-        self.by_id: dict[str, Operation] = {}  # the recent ones, oldest first
+        self.lock = threading.RLock()
+        self.by_id: dict[str, Operation] = {}  # all that are remembered, in order of arrival
+        self.unfinished: list[Operation] = []  # in order of arrival
+        self.finished: deque[Operation] = deque()  # in order of their end
         self.is_stopping = False
+        self.process = ""
+
+    def start(self, recorded: list[Operation]) -> None:
+        """Take over the operations of earlier processes, and begin to watch the time."""
+        self.process = identify(os.getpid())
+        with self.lock:
+            self.by_id = {each.id: each for each in sorted(recorded, key=attrgetter("requested"))}
+            self.unfinished = [each for each in self.by_id.values() if not each.result]
+            self.finished = deque(sorted(filter(attrgetter("result"), recorded), key=end_time))
+            for operation in list(self.unfinished):
+                if is_alive(operation.process):
+                    operation.began = operation.busy_since = operation.began or operation.requested
+                    in_background(self.run, operation, wait_for_other_process)
+                else:
+                    self.end(operation, wait_for_other_process(operation))
+        in_background(self.schedule_forever)
 
     def submit(self, new: Operation, waiter: Callable[[], bool], is_async: bool) -> Operation:
         """Queue an operation and return it, or return an earlier one with its Idempotency-Key."""
         try:
-            with self.lock:
-                operation = self.find_repeated(new) or self.add(new, is_async)
-                operation.is_async |= is_async
-                if not is_async:
-                    operation.waiters.add(waiter)
-            if operation is new:
-                in_background(self.run, new)
-            return operation
+            if earlier := self.join_repeated(new, waiter, is_async):
+                return earlier
+            admit(new)
+            with self.lock:  # a twin may have arrived meanwhile
+                return self.join_repeated(new, waiter, is_async) or self.add(new, waiter, is_async)
         except ApiError as error:
             self.end(new, failure(error, NOTHING_DONE))
             return new
 
-    def find_repeated(self, new: Operation) -> Operation | None:
-        if not new.idempotency_key:
+    def join_repeated(
+        self, new: Operation, waiter: Callable[[], bool], is_async: bool
+    ) -> Operation | None:
+        if not new.idempotency_hash:
             return None
-        for other in reversed(self.by_id.values()):
-            if other.idempotency_key == new.idempotency_key and not other.did_nothing:
-                if (other.route, other.parameters) != (new.route, new.parameters):
-                    raise ApiError(409, f"This Idempotency-Key was already used for: {other}")
-                return other
+        with self.lock:
+            for other in reversed(self.by_id.values()):
+                if other.idempotency_hash == new.idempotency_hash and not other.did_nothing:
+                    if other.request_hash != new.request_hash:
+                        raise ApiError(409, f"This Idempotency-Key was already used for: {other}")
+                    self.join(other, waiter, is_async)
+                    return other
         return None
 
-    def add(self, new: Operation, is_async: bool) -> Operation:
-        new.route.check(**new.parameters)
-        unfinished = self.unfinished()
-        new.ahead = [other for other in unfinished if set(new.vm_ids) & set(other.vm_ids)]
-        if len(new.ahead) >= MAX_QUEUE or (is_async and len(unfinished) >= MAX_OPERATIONS):
+    def join(self, operation: Operation, waiter: Callable[[], bool], is_async: bool) -> None:
+        operation.is_async |= is_async
+        if not is_async and not operation.result:
+            operation.waiters.add(waiter)
+
+    def add(self, new: Operation, waiter: Callable[[], bool], is_async: bool) -> Operation:
+        if self.is_stopping:
+            raise ApiError(503, STOPPING)
+        vm_ids = set(new.vm_ids)
+        ahead = sum(not vm_ids.isdisjoint(other.vm_ids) for other in self.unfinished)
+        if ahead >= MAX_QUEUE or (is_async and len(self.unfinished) >= MAX_OPERATIONS):
             raise ApiError(503, "Too many changes are queued; retry later")
-        if len(self.by_id) >= MAX_OPERATIONS:
-            oldest = next((other.id for other in self.by_id.values() if other.result), "")
-            self.by_id.pop(oldest, None)
+        clones = [other for other in self.by_id.values() if other.clone_id == new.vm_id]
+        new.creators = [other for other in clones if end_time(other) > new.requested]
         self.by_id[new.id] = new
+        self.unfinished.append(new)
+        self.join(new, waiter, is_async)
+        self.schedule()
+        if not new.began and not new.result:
+            log.info("change %s, %s by %s: queued", new.id, new, new.client)
+            records.save(new)
         return new
 
-    def unfinished(self) -> list[Operation]:
+    def schedule(self) -> None:
+        """Go through the queue in order of arrival: begin what may begin, end what never will."""
         with self.lock:
-            return [operation for operation in self.by_id.values() if not operation.result]
+            now = time.monotonic()
+            running = [each for each in self.unfinished if each.began]
+            holders = {vm_id: each for each in running for vm_id in each.vm_ids}
+            capacity = Capacity(running)
+            for operation in [each for each in self.unfinished if not each.began]:
+                vm_ids = operation.vm_ids
+                ahead = [holders[vm_id] for vm_id in vm_ids if vm_id in holders]
+                blockers = ahead or capacity.blockers(operation)
+                patience = QUEUE_SECONDS if operation.is_async else TURN_SECONDS
+                try:
+                    if self.is_stopping:
+                        raise ApiError(503, STOPPING)
+                    if not operation.is_async and all(gone() for gone in operation.waiters):
+                        raise ApiError(503, "The client disconnected while the change was queued")
+                    if not blockers:
+                        self.begin(operation)
+                        capacity.add(operation)
+                    elif now > operation.requested + patience:
+                        raise overdue(operation, blockers, is_same_container=bool(ahead))
+                except ApiError as error:
+                    self.end(operation, failure(error, NOTHING_DONE))
+                    continue
+                for vm_id in vm_ids:
+                    holders.setdefault(vm_id, operation)
 
-    def run(self, operation: Operation) -> None:
+    def schedule_forever(self) -> None:
+        """Nothing tells the queue when a command becomes slow or a client disconnects."""
+        while True:
+            time.sleep(POLL_SECONDS)
+            self.schedule()
+
+    def begin(self, operation: Operation) -> None:
+        operation.began = operation.busy_since = time.monotonic()
+        log.info("change %s, %s by %s: started", operation.id, operation, operation.client)
+        records.save(operation)
+        in_background(self.run, operation, carry_out)
+
+    def run(self, operation: Operation, work: Callable[[Operation], Result]) -> None:
         result = failure(INTERNAL_ERROR, UNKNOWN)
         try:
-            result = carry_out(operation)
+            result = work(operation)
+            operation.clone_macs = find_clone_macs(result)
         except Exception:
             log.exception("internal error in %s", operation)
         finally:  # otherwise its container would be blocked for good
             self.end(operation, result)
-
-    def creators_of(self, operation: Operation) -> list[Operation]:
-        """Return the earlier operations that are to create this one's container, as a clone."""
-        with self.lock:
-            return [other for other in operation.ahead if other.clone_id == operation.vm_id]
-
-    def wait_for_turn(self, operation: Operation) -> None:
-        with self.lock:
-            while True:
-                if self.is_stopping:
-                    raise ApiError(503, "The daemon is stopping; retry later")
-                if not operation.is_async and all(gone() for gone in operation.waiters):
-                    raise ApiError(503, "The client disconnected while the change was queued")
-                obstacle = self.obstacle(operation)
-                if not obstacle:
-                    break
-                patience = QUEUE_SECONDS if operation.is_async else TURN_SECONDS
-                if time.monotonic() > operation.requested + patience:
-                    raise obstacle
-                # Nobody notifies when a command becomes slow or a client disconnects.
-                self.lock.wait(2 * POLL_SECONDS)
-            operation.began = time.monotonic()
-            self.set_busy(operation, True)
-        log.info("change %s by %s: started", operation, operation.client)
-
-    def obstacle(self, operation: Operation) -> ApiError | None:
-        """Return what keeps an operation from beginning now."""
-        while operation.ahead and operation.ahead[0].result:
-            del operation.ahead[0]
-        if operation.ahead:
-            return ApiError(409, f"VM {operation.vm_id} is busy with: {operation.ahead[0]}")
-        limit = config.proxmox.max_commands or max(4, 2 * (os.cpu_count() or 1))
-        busy = [other for other in self.by_id.values() if other.is_busy]
-        if operation.route.is_heavy:
-            limit = max(1, limit * 3 // 4)  # the rest is reserved for power requests and scaling
-        else:  # power requests and scaling do not wait for slow commands
-            slow_before = time.monotonic() - SLOW_SECONDS
-            recent = [other for other in busy if other.last_command > slow_before]
-            if len(busy) - len(recent) >= limit and operation.requested < slow_before:
-                limit += 16  # so many commands hang that the recent ones probably do, too
-            busy = recent
-        if len(busy) < limit:
-            return None
-        return ApiError(503, f"{len(busy)} other changes are running, among them: {busy[0]}")
+            self.schedule()
 
     def set_busy(self, operation: Operation, is_busy: bool) -> None:
         with self.lock:
-            if is_busy:
-                operation.last_command = time.monotonic()
-            elif operation.is_busy:
-                self.lock.notify_all()
-            operation.is_busy = is_busy
+            was_busy = operation.busy_since is not None
+            operation.busy_since = time.monotonic() if is_busy else None
+            if was_busy and not is_busy:
+                self.schedule()
 
     def reserve_id(self, operation: Operation, candidates: Iterable[int]) -> None:
         """Give a clone the first id that no other operation is using."""
+        where = "containers.allowed" if config.containers.allowed else "the next-id range"
+        refusal = f"No id in {where} is free for the clone"
         with self.lock:
             # A just-deleted id is not reused: a client repeats a deletion if it lost the response.
             recently = time.monotonic() - ID_REUSE_SECONDS
-            used: set[int] = set()
-            for other in self.by_id.values():
-                if other.ended is None or (other.ended > recently and not other.did_nothing):
-                    used.update(other.vm_ids)
-            operation.clone_id = next((vm_id for vm_id in candidates if vm_id not in used), None)
-        if not operation.clone_id:
-            where = "containers.allowed" if config.containers.allowed else "the next-id range"
-            raise ApiError(409, f"No id in {where} is free for the clone")
+            others = [each for each in self.by_id.values() if end_time(each) > recently]
+            users = {
+                vm_id: each for each in others if not each.did_nothing for vm_id in each.vm_ids
+            }
+            for vm_id in candidates:
+                if vm_id not in users:
+                    operation.clone_id = vm_id
+                    records.save(operation)
+                    return
+                if users[vm_id].route.call is delete_clone:
+                    delay = f"it can be reused after {ID_REUSE_SECONDS} s"
+                    refusal = f"The free id {vm_id} in {where} was just deleted; {delay}"
+        raise ApiError(409, refusal)
 
     def end(self, operation: Operation, result: Result) -> None:
-        """Record the result, and wake the clients and the operations that wait for it."""
+        """Record the result, and wake the clients that wait for it."""
         try:
-            if operation.route.scales:
-                count_scaling(operation.route.scales, operation.vm_id, result.status)
+            if operation.route.scales and operation.process == self.process:
+                is_known = operation.macs is not None
+                count_scaling(operation.route.scales, operation.vm_id, result.status, is_known)
         except Exception:  # a metric must not keep the operation from ending
             log.exception("internal error in counting %s", operation)
         with self.lock:
             operation.ended = time.monotonic()
             operation.result = result
-            operation.is_busy = False
-            operation.ahead = []
+            operation.creators = []
+            if operation.id in self.by_id:  # otherwise it was refused on arrival
+                self.unfinished.remove(operation)
+                self.finished.append(operation)
+                records.save(operation)
+            while len(self.finished) > MAX_OPERATIONS:
+                records.forget(self.by_id.pop(self.finished.popleft().id))
+            name = f"change {operation.id}, {operation} by {operation.client}"
+            summary = f"{result.status} {result.error['error']}" if result.error else "done"
+            log.info("%s: %s, after %.1f s", name, summary, operation.ended - operation.requested)
+            if result.error and result.outcome != NOTHING_DONE:
+                details = result.error.get("details", result.error["error"])
+                log.warning("%s: %s: %s", name, result.outcome, details)
             operation.done.set()
-            self.lock.notify_all()
-        summary = f"{result.status} {result.error['error']}" if result.error else "done"
-        seconds = operation.ended - operation.requested
-        log.info("change %s by %s: %s, after %.1f s", operation, operation.client, summary, seconds)
-        if result.error and result.outcome != NOTHING_DONE:
-            log.warning("%s: %s: %s", operation, result.outcome, result.error.get("details"))
 
     def wait_for_result(self, operation: Operation, waiter: Callable[[], bool]) -> Result:
         """Wait until an operation ends, the client disconnects, or the client's timeout expires."""
         seconds = config.proxmox.long_change_timeout_seconds
         if operation.route.scales:
             seconds = config.proxmox.change_timeout_seconds
-        while not operation.result:
-            if operation.done.wait(POLL_SECONDS):
-                continue
-            with self.lock:
-                # If the last client of a queued operation leaves, `wait_for_turn` cancels it.
-                goes_on = operation.began or operation.is_async or operation.waiters != {waiter}
-                if operation.began and time.monotonic() > operation.began + seconds:
-                    message = f"{operation} did not finish in {seconds} s; it is still running"
-                elif goes_on and waiter():
-                    message = "The client disconnected; the change goes on"
-                else:
-                    continue
-                operation.waiters.discard(waiter)
-            body = ApiError(504, message).body(RUNNING)
-            body["operation"] = operation.id
-            return Result(504, body)
-        return operation.result
-
-    def stop(self) -> None:
-        """Begin nothing more, and wait for the changes that have begun, however long they take."""
+        joined = time.monotonic()
+        message = "The client disconnected; the change goes on"
+        while not operation.done.wait(POLL_SECONDS) and not waiter():
+            if operation.began and time.monotonic() > max(operation.began, joined) + seconds:
+                message = f"{operation} did not finish in {seconds} s; it is still running"
+                break
         with self.lock:
-            self.is_stopping = True
-            self.lock.notify_all()
-            while self.unfinished():
-                self.lock.wait()
+            operation.waiters.discard(waiter)
+            if not operation.began:
+                self.schedule()  # it is cancelled if this was its last client
+            if operation.result:
+                return operation.result
+        body = ApiError(504, message).body(RUNNING)
+        body["operation"] = operation.id
+        return Result(504, body)
+
+    def close(self) -> None:
+        """Begin nothing more, and leave the records as the next process has to find them."""
+        self.is_stopping = True
+        self.schedule()
+        records.flush()
+
+    def wait_until_idle(self) -> None:
+        """Wait for the changes that have begun, however long they take."""
+        for operation in list(self.unfinished):
+            operation.done.wait()
+        records.flush()
 
 
+STOPPING = "The daemon is stopping; retry later"
 operations = OperationQueue()
+
+
+def end_time(operation: Operation) -> float:
+    return math.inf if operation.ended is None else operation.ended
+
+
+def overdue(operation: Operation, blockers: list[Operation], is_same_container: bool) -> ApiError:
+    """Return why an operation has not got its turn in time."""
+    if is_same_container:
+        return ApiError(409, f"VM {operation.vm_id} is busy with: {blockers[0]}")
+    return ApiError(503, f"{len(blockers)} other changes are running, among them: {blockers[0]}")
+
+
+# The records of operations, which outlive the process
+#
+# Each operation has a file ID.jsonl in $STATE_DIRECTORY, and appends its whole state as a line of
+# JSON whenever that changes. The format is released: later versions may only add fields.
+
+RECORDED: dict[str, type | tuple[type, ...]] = {
+    "id": str,
+    "parameters": dict,
+    "client": str,
+    "idempotency_hash": str,
+    "request_hash": str,
+    "clone_id": (int, type(None)),
+    "process": str,
+}
+TIMES = "requested", "began", "ended"
+
+
+def format_record(operation: Operation) -> JSON:
+    result = operation.result._asdict() if operation.result else None  # first: it is set last
+    record = {name: getattr(operation, name) for name in (*RECORDED, *TIMES)}
+    record |= {name: operation.epoch + record[name] for name in TIMES if record[name] is not None}
+    return {**record, "endpoint": operation.route.path, "result": result}
+
+
+def parse_record(line: str) -> Operation | None:
+    """Return None if a line is damaged."""
+    try:
+        record = json.loads(line)
+        if not all(isinstance(record[name], kind) for name, kind in RECORDED.items()):
+            return None
+        route = ENDPOINTS[record["endpoint"]]
+        operation = Operation(route, **{name: record[name] for name in RECORDED})
+        for name in TIMES:
+            if record[name] is not None:  # the clock may have been set back since
+                setattr(operation, name, min(record[name] - operation.epoch, time.monotonic()))
+        if record["result"]:
+            operation.result = Result._make(record["result"][name] for name in Result._fields)
+            operation.done.set()
+        describe_operation(operation)  # if that fails, then now and not in a request
+        return operation if operation.vm_id else None
+    except (ValueError, TypeError, LookupError, OverflowError):
+        return None
+
+
+class Records:
+    """Writes in a thread of its own, so that a disk that hangs delays a change only briefly."""
+
+    def __init__(self) -> None:
+        self.directory = ""  # without one, nothing is recorded
+        self.writer = ThreadPoolExecutor(1, "records")
+        self.last_job: Future[None] | None = None
+        self.overdue_job: Future[None] | None = None  # until it is done, the disk hangs
+        self.says_queued: set[str] = set()  # operations whose record may say that nothing was done
+
+    def path(self, operation: Operation) -> str:
+        return f"{self.directory}/{operation.id}.jsonl"
+
+    def load(self, directory: str) -> list[Operation]:
+        """Use a directory from now on, and return the operations that are recorded there."""
+        self.directory = directory
+        try:  # this also starts the writer's thread, which could fail later
+            names = self.writer.submit(os.listdir, directory).result() if directory else []
+        except OSError as error:
+            log.error("%s cannot be read: %s", directory, error.strerror)
+            return []
+        found = (self.read(f"{directory}/{name}") for name in names if name.endswith(".jsonl"))
+        return [operation for operation in found if operation]
+
+    def read(self, path: str) -> Operation | None:
+        """Return the last state in a record."""
+        try:
+            text = read_text(path)
+        except OSError:
+            text = ""
+        if text is None:  # the previous process has just deleted it
+            return None
+        for torn_lines, line in enumerate(reversed(text.rstrip("\n").split("\n"))):
+            operation = parse_record(line)
+            if operation and self.path(operation) == path:
+                if torn_lines:  # they may have said that it began
+                    operation.began = operation.began or operation.requested
+                return operation
+        log.error("the record %s is damaged or unreadable, and is skipped", path)
+        return None
+
+    def save(self, operation: Operation) -> None:
+        if self.directory:
+            self.last_job = self.writer.submit(self.write, operation)
+
+    def forget(self, operation: Operation) -> None:
+        if self.directory:
+            self.last_job = self.writer.submit(self.delete, operation)
+
+    def flush(self) -> None:
+        """Wait until what has been saved is written, unless the disk hangs."""
+        job = self.last_job
+        if job and (not self.overdue_job or self.overdue_job.done()):
+            try:
+                job.result(RECORD_SECONDS)
+            except FutureTimeout:
+                self.overdue_job = job
+                log.error("%s cannot be written within %s s", self.directory, RECORD_SECONDS)
+
+    def wait_until_begun(self, operation: Operation) -> None:
+        """Make sure that no record says `queued` when the first command starts."""
+        self.flush()
+        if operation.id in self.says_queued:
+            reason = f"its record in {self.directory} can be neither updated nor deleted"
+            raise ApiError(503, f"The change was not begun, because {reason}")
+
+    def write(self, operation: Operation) -> None:
+        """Append the state as it is now, which after a hang may be later than when it was saved."""
+        try:
+            with open(self.path(operation), "a", encoding="ascii") as file:
+                if not operation.began:
+                    self.says_queued.add(operation.id)
+                record = format_record(operation)
+                print(redact(json.dumps(record)), file=file, flush=True)
+                if record["began"] and not record["result"]:  # this must survive a power failure
+                    os.fsync(file.fileno())
+                    self.sync_directory()
+            if record["began"] or record["result"]:
+                self.says_queued.discard(operation.id)
+        except OSError as error:
+            log.error("%s cannot be written: %s", self.path(operation), error.strerror)
+            if operation.id in self.says_queued:  # no record is better than a false one
+                self.delete(operation)
+
+    def delete(self, operation: Operation) -> None:
+        try:
+            with suppress(FileNotFoundError, NotADirectoryError):
+                os.unlink(self.path(operation))
+                if operation.id in self.says_queued:
+                    self.sync_directory()
+            self.says_queued.discard(operation.id)
+        except OSError as error:
+            log.error("%s cannot be deleted: %s", self.path(operation), error.strerror)
+
+    def sync_directory(self) -> None:
+        fd = os.open(self.directory, os.O_RDONLY)
+        try:
+            os.fsync(fd)
+        finally:
+            os.close(fd)
+
+
+records = Records()
+
+
+def identify(pid: int) -> str:
+    """Return a name for a process that no other has, also after a reboot."""
+    boot = (read_text("/proc/sys/kernel/random/boot_id") or "").strip()
+    return f"{pid} {start_ticks(pid)} {boot}"
+
+
+def is_alive(process: str) -> bool:
+    return identify(to_int(process.partition(" ")[0]) or 0) == process
+
+
+def wait_for_other_process(operation: Operation) -> Result:
+    """Return the result of an operation of an earlier process, as soon as there is one."""
+    while True:
+        may_go_on = is_alive(operation.process)  # first, so that its last line is not missed
+        recorded = records.read(records.path(operation)) or operation
+        operation.clone_id = recorded.clone_id
+        if recorded.result:
+            return recorded.result
+        if not may_go_on:
+            break
+        time.sleep(POLL_SECONDS)
+    if not recorded.began:
+        return failure(ApiError(503, "The daemon ended while the change was queued"), NOTHING_DONE)
+    body = ApiError(500, "The daemon ended during the change; inspect the container").body(UNKNOWN)
+    if operation.clone_id:
+        body["data"] = Cloned(vm_id=operation.clone_id, started=False)
+    return Result(500, body)
 
 
 # The outcome rule: what became of a change that failed
@@ -1515,6 +1795,7 @@ def run_on(node: Node, command: Command, arguments: list[str], timeout: int | No
     """Run a command on a node and return how it ended, or raise NotStarted or ResultUnknown."""
     argv = [*command.name.split(), *arguments]
     where = "" if node.local else f" on node '{node.name}'"
+    log.info("running %s%s", shlex.join(argv), where)
     started = time.monotonic()
     try:
         ended = execute(argv, timeout) if node.local else execute_over_ssh(node, argv, timeout)
@@ -2382,8 +2663,8 @@ class Container:
 
     def mac_addresses(self) -> set[str]:
         """Return what identifies a container. Its snapshots count, since it may be rolled back."""
-        sections = [self.conf, *self.snapshots().values()]
-        return {mac.upper() for section in sections for mac in section.network_options("hwaddr")}
+        macs = re.findall(r"\nnet[0-9]+:.*\bhwaddr=([\w:]+)", "\n" + self.text)
+        return {mac.upper() for mac in macs}
 
     def static_addresses(self) -> set[IPAddress]:
         addresses = set()
@@ -2757,11 +3038,16 @@ def init_of(vm_id: int) -> int | None:
     return None
 
 
+def start_ticks(pid: int) -> int | None:
+    """Return when a process started, in clock ticks after the boot; None if it has exited."""
+    stat = (read_text(f"/proc/{pid}/stat") or "").rpartition(")")[2].split()
+    return int(stat[19]) if stat and stat[0] != "Z" else None  # starttime and state in proc(5)
+
+
 def uptime_of(pid: int) -> int | None:
-    stat = read_text(f"/proc/{pid}/stat")
-    if not stat:
+    ticks = start_ticks(pid)
+    if ticks is None:
         return None
-    ticks = int(stat.rpartition(")")[2].split()[19])  # starttime in proc(5)
     return int(time.clock_gettime(time.CLOCK_BOOTTIME) - ticks / os.sysconf("SC_CLK_TCK"))
 
 
@@ -2989,7 +3275,7 @@ metrics = Metrics()
 def render_own_metrics() -> str:
     stat = (read_text("/proc/self/stat") or "").rpartition(")")[2].split()
     virtual_bytes, resident_pages = map(int, stat[20:22])  # vsize and rss in proc(5)
-    unfinished = operations.unfinished()
+    unfinished = list(operations.unfinished)
     gauges = {
         Metric.REQUESTS_IN_PROGRESS: len(connections_in(Phase.HANDLING)),
         Metric.RUNNING_CHANGES: sum(bool(operation.began) for operation in unfinished),
@@ -3043,18 +3329,28 @@ FAILURE_REASONS = {
 }
 
 
-def count_scaling(resource: str, vm_id: int, status: int) -> None:
-    """Count a request to scale cpu, ram or storage by the status of its response."""
-    container = "unknown"  # a client can make up any number of ids, and each would be a series
-    with suppress(ApiError):
-        container = str(vm_id) if vm_id in guests() else container
-    labels = {"container_id": container, "resource": resource}
-    if status == 200:
-        action = "increase" if resource == "storage" else "set"
-        metrics.count(Metric.SCALING_ACTIONS, **labels, action=action)
+def count_scaling(resource: str, vm_id: int, status: int, is_known: bool) -> None:
+    """Count a request to scale cpu, ram or storage by the status of its response. Never wait."""
+
+    def count(container: str) -> None:
+        labels = {"container_id": container, "resource": resource}
+        if status == 200:
+            action = "increase" if resource == "storage" else "set"
+            metrics.count(Metric.SCALING_ACTIONS, **labels, action=action)
+        else:
+            reason = FAILURE_REASONS.get(status, "failed")
+            metrics.count(Metric.SCALING_FAILURES, **labels, reason=reason)
+
+    def look_up_and_count() -> None:
+        container = "unknown"  # a client can make up any number of ids, and each would be a series
+        with suppress(OSError, ValueError):
+            container = str(vm_id) if vm_id in guests() else container
+        count(container)
+
+    if is_known:
+        count(str(vm_id))
     else:
-        reason = FAILURE_REASONS.get(status, "failed")
-        metrics.count(Metric.SCALING_FAILURES, **labels, reason=reason)
+        file_threads.submit(look_up_and_count)
 
 
 # From a request to its endpoint: rate limit, authentication, routing
@@ -3201,8 +3497,12 @@ def client_of(headers: Headers, address: str) -> tuple[str, bool]:
     return address, True
 
 
+def digest(text: str) -> str:
+    return hashlib.sha256(text.encode()).hexdigest()
+
+
 def fingerprint(key: str) -> str:
-    return hashlib.sha256(key.encode()).hexdigest()[:8]
+    return digest(key)[:8]
 
 
 def key_of(request: Request) -> str:
@@ -3249,19 +3549,29 @@ def dispatch(request: Request, key_id: str) -> Response:
 def submit_change(route: Endpoint, parameters: JSON, request: Request, key_id: str) -> Response:
     client = f"{request.client} with key {key_id}" if key_id else request.client
     idempotency_key = request.headers.get("idempotency-key", "")
-    if idempotency_key:  # each API key has its own
-        idempotency_key = f"{key_id} {idempotency_key}"
     is_async = "respond-async" in request.headers.get("prefer", "").lower()
-    operation = Operation(route, parameters, client, idempotency_key)
+    operation = Operation(
+        route,
+        parameters,
+        client,
+        # Each API key has its own idempotency keys.
+        idempotency_hash=digest(f"{key_id} {idempotency_key}") if idempotency_key else "",
+        request_hash=digest(json.dumps([route.path, parameters], sort_keys=True)),
+        clone_id=parameters.get("new_vm_id"),
+        process=operations.process,
+    )
     operation = operations.submit(operation, request.has_disconnected, is_async)
 
+    # What a client has been told must still be known after a crash, so the records are flushed.
     has_failed = operation.result and operation.result.error
     if is_async and not has_failed:
+        records.flush()
         body = Accepted(status="accepted", message=f"Accepted: {operation}", operation=operation.id)
         location = f"/operations?id={operation.id}"
         headers = {"Location": location, "Preference-Applied": "respond-async"}
         return json_response(202, body, headers)
     result = operations.wait_for_result(operation, request.has_disconnected)
+    records.flush()
     if result.error:
         return error_response(result.status, result.error)
     warnings = Changed(warnings=list(result.warnings)) if result.warnings else {}
@@ -4501,7 +4811,8 @@ def escape_for_log(line: str) -> str:
 
 def redact(text: str) -> str:
     for key in config.authentication.all_keys:
-        text = text.replace(key, "[API key]")
+        for form in (json.dumps(key)[1:-1], key):  # in JSON, a quote or backslash is escaped
+            text = text.replace(form, "[API key]")
     return text
 
 
@@ -4576,20 +4887,24 @@ def notify(state: str) -> None:
             sock.send(state.encode())
 
 
+reloading = threading.Lock()  # otherwise a slow read could bring an older configuration back
+
+
 def reload(path: str) -> None:
     """Read the configuration again. An invalid file changes nothing."""
-    notify(f"RELOADING=1\nMONOTONIC_USEC={time.monotonic_ns() // 1000}")
-    try:
-        apply_config(read_config(path))
-        log.info("reloaded %s; server.host and server.port need a restart", path)
-        log_config_warnings()
-    except Exception as error:
-        log.error(
-            "not reloaded, the old configuration stays in use: %s",
-            error,
-            exc_info=not isinstance(error, (ConfigError, ApiError)),
-        )
-    notify("READY=1")
+    with reloading:
+        notify(f"RELOADING=1\nMONOTONIC_USEC={time.monotonic_ns() // 1000}")
+        try:
+            apply_config(read_config(path))
+            log.info("reloaded %s; server.host and server.port need a restart", path)
+            log_config_warnings()
+        except Exception as error:
+            log.error(
+                "not reloaded, the old configuration stays in use: %s",
+                error,
+                exc_info=not isinstance(error, (ConfigError, ApiError)),
+            )
+        notify("READY=1")
 
 
 def log_config_warnings() -> None:
@@ -4603,18 +4918,15 @@ def renew_certificate() -> None:
     """Read the certificate again each day: Proxmox renews it two weeks before it expires."""
     while True:
         time.sleep(CERTIFICATE_SECONDS)
-        old = config
         try:
-            tls = load_tls(old.server)
+            with reloading:
+                apply_config(replace(config, tls=load_tls(config.server)))
         except (ValueError, ApiError) as error:
             log.error("the old certificate stays in use: the new one and its key %s", error)
-            continue
-        if config is old:  # otherwise a reload has just read it
-            apply_config(replace(old, tls=tls))
 
 
 def serve(path: str) -> int:
-    os.umask(0o077)  # for the logs
+    os.umask(0o077)  # for the logs and the records
     signals: SimpleQueue[int] = SimpleQueue()
     for wanted in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
         signal.signal(wanted, lambda number, frame: signals.put(number))
@@ -4626,6 +4938,8 @@ def serve(path: str) -> int:
             f"cannot listen on {address[0]}, port {address[1]}: {error.strerror}", file=sys.stderr
         )
         return 1
+    # The previous process has written its records before it gave up the port.
+    operations.start(records.load(os.environ.get("STATE_DIRECTORY", "")))
     logs = main_log, access_log, error_log, journal
     in_background(server.serve_forever, TICK_SECONDS)
     in_background(renew_certificate)
@@ -4645,10 +4959,11 @@ def serve(path: str) -> int:
     notify("STOPPING=1")
     log.info("stopping on %s", signal.Signals(number).name)
     server.shutdown()
+    operations.close()
     server.server_close()
     for connection in connections_in(Phase.IDLE):
         connection.interrupt()
-    operations.stop()
+    operations.wait_until_idle()
     log.info("stopped")
     deadline = time.monotonic() + EXIT_SECONDS
     while time.monotonic() < deadline and (

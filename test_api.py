@@ -324,6 +324,7 @@ LIMITS = {
     "REPLACE_SECONDS": 0.2,
     "OUTAGE_SECONDS": 30,
     "TURN_SECONDS": 60,
+    "RECORD_SECONDS": 5,
     "QUEUE_SECONDS": 3600,
     "SLOW_SECONDS": 30,
     "STATE_SECONDS": 3,
@@ -1219,6 +1220,15 @@ def test_a_next_id_above_the_apis_range_requires_an_explicit_id(api):
     assert_error(change(api, "clone", new_vm_id=None), 409, "nothing_done", error=error)
     assert api.host.changes() == []
     assert_success(change(api, "clone"), CLONED, STARTED_CLONE)
+
+
+def test_the_refusal_says_if_the_only_free_id_was_just_deleted(start):
+    api = start(containers={"allowed": [104, 105]})
+    api.host.add_many([104, 105])
+    assert "deleted" not in change(api, "clone", new_vm_id=None).body["error"]
+    assert change(api, "destroy", 105).status == 200
+    error = Mentions(105, "just deleted", "60 s")
+    assert_error(change(api, "clone", new_vm_id=None), 409, "nothing_done", error=error)
 
 
 @table("seconds, new_id", {"within the delay": (600, 102), "after the delay": (0, 100)})
@@ -3375,7 +3385,7 @@ def test_a_request_that_pct_passes_to_ha_is_awaited(start, command, running):
     stdout = f"Requesting HA {command} for CT 104\n"
     api.host.inject(command, 104, exit_status=0, stdout=stdout)
     first = api.background(change, api, command)
-    api.wait_for_log(f"pct {command} 104")
+    api.wait_for_log(f"ran pct {command} 104")
     second = api.background(change, api, command)
     wait_for_states(api, ["waiting", "running"])
     api.host.set_running(104, not running)
@@ -3462,19 +3472,9 @@ def test_a_clone_does_not_get_an_id_that_a_pending_clone_has_named(api):
 
 
 def queue_change(api, kind):
-    """Request a change, and return its Future when the daemon has looked for the container."""
-    path = api.host.config_path(104) if api.host.exists(104) else api.host.pve / ".vmlist"
-    content = path.read_bytes()
-    make_hang(path)
+    """Request a change of container 104, and return its Future when it is queued."""
     request = api.background(change, api, kind)
-
-    def open_for_a_reader():
-        with contextlib.suppress(OSError):
-            return os.open(path, os.O_WRONLY | os.O_NONBLOCK)
-
-    with open(wait_until(open_for_a_reader), "wb") as fifo:
-        write_file(path, content)
-        fifo.write(content)
+    wait_until(lambda: "waiting" in [row["state"] for row in operations(api)])
     return request
 
 
@@ -3501,6 +3501,31 @@ def test_a_change_queued_behind_a_refused_clone_spares_the_container_that_got_th
         api.host.add(105, running=True)
     assert_error(deletion.result(), 409, "nothing_done", error=Mentions(105, "clone"))
     assert (api.host.changes(), api.host.is_running(105)) == (["pct set 104 --cores 1"], True)
+
+
+def test_a_change_queued_behind_its_clone_spares_a_container_that_replaced_the_clone(api):
+    api.host.add(104)
+    api.host.inject("set", 105, exit_status=0)
+    with api.host.hold("set", 105):
+        with api.host.hold("clone", 104):
+            assert change(api, "clone", headers=ASYNC).status == 202
+            assert change(api, "set", 105, headers=ASYNC).status == 202
+            deletion = api.background(change, api, "destroy", 105)
+            wait_for_states(api, ["waiting", "waiting", "running"], 105)
+        api.host.wait_until_held("set", 105)
+        api.host.add(105, running=True)
+    assert_error(deletion.result(), 409, "nothing_done", error=Mentions(105, "MAC"))
+    assert api.host.is_running(105)
+
+
+def test_a_change_queued_behind_a_clone_that_fails_late_may_delete_it(api):
+    api.host.add(104)
+    api.host.inject("start", 105, stderr="startup for container '105' failed\n")
+    with api.host.hold("clone", 104):
+        assert change(api, "clone", headers=ASYNC).status == 202
+        deletion = api.background(change, api, "destroy", 105)
+        wait_for_states(api, ["waiting", "running"], 105)
+    assert_success(deletion.result(), "Deleted VM 105")
 
 
 def test_the_operation_of_a_missing_container_has_begun_and_ended(start):
@@ -3621,6 +3646,21 @@ def test_only_the_newest_operations_are_remembered(start):
         assert [row["parameters"]["cores"] for row in operations(api)] == remembered
 
 
+def test_operations_are_forgotten_in_the_order_of_their_end(start):
+    api = start(constants={"MAX_OPERATIONS": 2})
+    api.host.add_many([104, 105])
+    with api.host.hold("resize", 104):
+        slow = api.background(change, api, "resize", headers=ONCE)
+        api.host.wait_until_held("resize", 104)
+        assert [change(api, "set", 105).status for _ in range(3)] == [200] * 3
+    assert slow.result().status == change(api, "set", 105).status == 200
+    assert_success(change(api, "resize", headers=ONCE), GROWN)
+    assert api.host.changes().count("pct resize 104 rootfs +5G") == 1
+    remembered = {f"{row['id']}.jsonl" for row in get_data(api, "/operations")}
+    assert len(remembered) == 2
+    assert set(os.listdir(api.host.records)) == remembered
+
+
 def test_an_asynchronous_request_is_accepted_with_a_location(start):
     api = start()
     api.host.add(104)
@@ -3728,6 +3768,42 @@ def test_an_asynchronous_change_survives_a_repetition_that_disconnects(start):
     assert api.host.changes() == ["pct set 104 --cores 3", "pct set 104 --cores 1"]
 
 
+def test_a_repeat_after_a_timeout_waits_as_long_as_the_first_request(start):
+    api = start(proxmox={"change_timeout_seconds": 1})
+    api.host.add(104)
+    with api.host.hold("resize", 104):
+        assert change(api, "resize", headers=ONCE).status == 504
+        started = time.monotonic()
+        assert change(api, "resize", headers=ONCE).status == 504
+        assert time.monotonic() - started >= 1
+    wait_for_states(api, ["done"])
+
+
+def test_a_repeat_of_a_cancelled_change_is_a_new_change(api):
+    api.host.add(104)
+    with api.host.hold("snapshot", 104):
+        assert change(api, "snapshot", headers=ASYNC).status == 202
+        with api.connect() as sock:
+            api.send(sock, "POST", "/scale/cores", BODY, headers=ONCE)
+            wait_for_states(api, ["waiting", "running"])
+        wait_for_states(api, ["failed", "running"])
+        assert change(api, "set", headers={**ONCE, **ASYNC}).status == 202
+    wait_for_states(api, ["done", "failed", "done"])
+
+
+def test_a_queued_change_goes_on_while_one_of_its_clients_waits(api):
+    api.host.add(104)
+    with api.host.hold("snapshot", 104):
+        assert change(api, "snapshot", headers=ASYNC).status == 202
+        patient = api.background(change, api, "set", headers=ONCE)
+        wait_for_states(api, ["waiting", "running"])
+        with api.connect() as sock:
+            api.send(sock, "POST", "/scale/cores", BODY, headers=ONCE)
+            sock.shutdown(socket.SHUT_WR)
+            assert_error(read_response(sock), 504, "running", operation=OPERATION_ID)
+    assert patient.result().status == 200
+
+
 def test_restrictions_are_checked_again_when_a_change_begins(start):
     api = start()
     api.host.add(104)
@@ -3817,7 +3893,7 @@ def test_heavy_changes_leave_a_quarter_of_the_commands_to_others(start):
             api.host.wait_until_held(kind, vm_id)
 
         begin_and_hold("clone", 101, new_vm_id=201)
-        begin_and_hold("start", 102)
+        begin_and_hold("destroy", 102)
         begin_and_hold("snapshot", 103)
         assert change(api, "snapshot", 104, headers=ASYNC).status == 202
         begin_and_hold("set", 105)
@@ -3828,9 +3904,43 @@ def test_heavy_changes_leave_a_quarter_of_the_commands_to_others(start):
     wait_until(lambda: {row["status"] for row in get_data(api, "/operations")} == {200})
 
 
+def test_a_heavy_change_is_not_starved_by_scaling(start):
+    api = start(proxmox={"max_commands": 4}, constants={"SLOW_SECONDS": 600})
+    api.host.add_many(range(101, 107))
+    with contextlib.ExitStack() as stack:
+        for vm_id in (101, 102, 103, 106):
+            stack.enter_context(api.host.hold("set", vm_id))
+        stack.enter_context(api.host.hold("snapshot", 105))
+        with api.host.hold("set", 104):
+            for vm_id in (101, 102, 103, 104):
+                assert change(api, "set", vm_id, headers=ASYNC).status == 202
+            assert change(api, "snapshot", 105, headers=ASYNC).status == 202
+            assert change(api, "set", 106, headers=ASYNC).status == 202
+            assert operations(api, 105)[0]["state"] == "waiting"
+        api.host.wait_until_held("snapshot", 105)
+        assert operations(api, 106)[0]["state"] == "waiting", "it arrived later"
+
+
+def test_a_slow_command_no_longer_counts_against_the_total(start):
+    api = start(proxmox={"max_commands": 1}, constants={"SLOW_SECONDS": 0.2})
+    api.host.add_many([104, 105])
+    with api.host.hold("set", 105):
+        assert change(api, "set", 105, headers=ASYNC).status == 202
+        assert change(api, "snapshot").status == 200
+
+
+def test_queued_changes_have_no_threads(api):
+    api.host.add(104)
+    with api.host.hold("set", 104):
+        assert {change(api, "set", headers=ASYNC).status for _ in range(100)} == {202}
+        assert len(os.listdir(f"/proc/{api.process.pid}/task")) < 50
+        api.stop(signal.SIGKILL)
+
+
 def test_a_container_can_be_stopped_while_all_commands_hang(start):
-    api = start(constants={"SLOW_SECONDS": 0.5}, proxmox={"max_commands": 1})
-    hanging = range(110, 122)
+    """If each hanging command cost another second, the stop would not get its turn in time."""
+    api = start(constants={"SLOW_SECONDS": 1, "TURN_SECONDS": 11}, proxmox={"max_commands": 1})
+    hanging = range(110, 125)
     api.host.add_many([104, 105, *hanging], running=True)
     with contextlib.ExitStack() as stack:
         stack.enter_context(api.host.hold("snapshot", 105))
@@ -3899,6 +4009,276 @@ def test_a_command_outlives_a_daemon_that_is_killed(start):
     api.host.finish_commands()
     assert "lock" not in api.host.config(104)
     assert api.host.config(105)["rootfs"] == "local-lvm:vm-105-disk-0,size=8G"
+
+
+# Operations across a restart
+
+
+def restart(start, api, signal_number=signal.SIGTERM, **options):
+    """Start the next daemon as soon as the port is free. The old one may still be working."""
+    api.process.send_signal(signal_number)
+    wait_until(lambda: not api.is_listening())
+    if signal_number == signal.SIGKILL:
+        api.process.wait(60)
+    return start(host=api.host, port=api.port, **options)
+
+
+stopped_or_killed = table("how", {"stopped": signal.SIGTERM, "killed": signal.SIGKILL})
+
+
+@stopped_or_killed
+def test_results_and_idempotency_keys_outlive_the_process(start, how):
+    old = start()
+    old.host.add(104, protection=1)
+    old.host.inject("set", 104, exit_status=-signal.SIGKILL)
+    keys = {kind: {"Idempotency-Key": kind} for kind in ("resize", "clone", "set")}
+    first = [change(old, kind, headers=headers)[:2] for kind, headers in keys.items()]
+    rows, commands = get_data(old, "/operations"), old.host.changes()
+
+    new = restart(start, old, how)
+
+    assert get_data(new, "/operations") == rows
+    assert [change(new, kind, headers=headers)[:2] for kind, headers in keys.items()] == first
+    assert_error(change(new, "stop", headers=keys["set"]), 409, "nothing_done")
+    assert ([status for status, _ in first], new.host.changes()) == ([200, 200, 500], commands)
+
+
+def test_a_just_deleted_id_is_not_reused_after_a_restart(start):
+    old = start()
+    old.host.add_many([100, 104])
+    assert change(old, "destroy", 100).status == 200
+    assert clone_with_any_id(restart(start, old), 104) == 101
+
+
+def test_the_next_daemon_waits_for_a_change_that_the_old_one_is_finishing(start):
+    old = start()
+    old.host.add(104)
+    with old.host.hold("clone", 104):
+        assert change(old, "clone", new_vm_id=None, headers={**ONCE, **ASYNC}).status == 202
+        old.host.wait_until_held("clone", 104)
+        assert change(old, "set", headers=ASYNC).status == 202
+        new = restart(start, old)
+        cancelled, _ = wait_for_states(new, ["failed", "running"])
+        repeat = new.background(change, new, "clone", new_vm_id=None, headers=ONCE)
+        stop = new.background(change, new, "stop", 100)
+        wait_for_states(new, ["waiting", "running"], 100)
+    assert (cancelled["status"], cancelled["outcome"]) == (503, "nothing_done")
+    assert_success(repeat.result(), TEXT, {"vm_id": 100, "started": True})
+    assert_success(stop.result(), "Stopped VM 100")
+    assert new.host.changes() == [
+        "pct clone 104 100 --hostname web",
+        "pct start 100",
+        "pct stop 100",
+    ]
+    assert old.process.wait(60) == 0
+
+
+def test_a_change_of_the_old_daemon_is_unknown_as_soon_as_that_is_killed(start):
+    old = start()
+    old.host.add(104)
+    with old.host.hold("set", 104):
+        assert change(old, "set", headers=ASYNC).status == 202
+        old.host.wait_until_held("set", 104)
+        new = restart(start, old)
+        wait_for_states(new, ["running"])
+        old.process.send_signal(signal.SIGKILL)  # it stays a zombie
+        (row,) = wait_for_states(new, ["failed"])
+    assert (row["status"], row["outcome"]) == (500, "unknown")
+    assert samples_of(new, "scaling_") == {}, "it was not this process's request"
+
+
+def test_after_a_crash_nothing_is_resumed(start):
+    old = start()
+    old.host.add(104)
+    queued_key = {"Idempotency-Key": "queued"}
+    with old.host.hold("clone", 104):
+        assert change(old, "clone", new_vm_id=None, headers={**ONCE, **ASYNC}).status == 202
+        old.host.wait_until_held("clone", 104)
+        assert change(old, "resize", headers={**queued_key, **ASYNC}).status == 202
+        new = restart(start, old, signal.SIGKILL)
+    new.host.finish_commands()
+
+    queued, cut_off = rows = operations(new)
+    assert (queued["state"], queued["outcome"]) == ("failed", "nothing_done")
+    assert (cut_off["state"], cut_off["outcome"]) == ("failed", "unknown")
+    assert cut_off["parameters"]["new_vm_id"] == 100
+    repeat = change(new, "clone", new_vm_id=None, headers=ONCE)
+    assert_error(repeat, 500, "unknown", data={"vm_id": 100, "started": False})
+    assert new.host.changes() == ["pct clone 104 100 --hostname web"]
+    last = restart(start, new)
+    assert operations(last) == rows
+    assert_success(change(last, "resize", headers=queued_key), GROWN)
+
+
+# A record as version 1.5.0 writes it. Every later version must read it: never change this sample.
+RECORD_1_5_0 = """\
+{"id": "5f0c9d1be2a37468", "parameters": {"vm_id": 104, "new_vm_name": "web"}, \
+"client": "192.0.2.7 with key 0813ba6d", \
+"idempotency_hash": "59c8b14372ccf136870369955bb1458b7dc8d8e88d6fce4bce0d22a79a432e2f", \
+"request_hash": "f2efd54da39e845d2ee9248f07e3f4cf340e56ae38321f0e76126d2ddae8954d", \
+"clone_id": CLONE_ID, "process": "4711 9001 0b6e2c1e-52d4-4c39-9d5e-3f1a7c0e8b21", \
+"requested": 1700000000.25, "began": BEGAN, "ended": ENDED, "endpoint": "/clone/create", \
+"result": RESULT}
+"""
+
+
+def record_line(clone_id="null", began="null", ended="null", result="null"):
+    values = {"CLONE_ID": clone_id, "BEGAN": began, "ENDED": ended, "RESULT": result}
+    return re.sub("|".join(values), lambda found: values[found[0]], RECORD_1_5_0)
+
+
+QUEUED_LINE = record_line()
+BEGUN_LINE = record_line("100", "1700000001.5")
+DONE_LINE = record_line(
+    "100",
+    "1700000001.5",
+    "1700000009.75",
+    '{"status": 200, "error": null, "data": {"vm_id": 100, "started": true}, "warnings": ["odd"]}',
+)
+
+
+def start_with_record(start, text):
+    old = start()
+    write_file(old.host.records / "5f0c9d1be2a37468.jsonl", text)
+    return restart(start, old)
+
+
+@table("added", {"as released": "", "with a later field": '"later": [1], '})
+def test_a_released_record_is_read(start, added):
+    api = start_with_record(start, QUEUED_LINE + BEGUN_LINE + "{" + added + DONE_LINE[1:])
+    assert operations(api) == [
+        {
+            "id": "5f0c9d1be2a37468",
+            "endpoint": "/clone/create",
+            "parameters": {"vm_id": 104, "new_vm_name": "web", "new_vm_id": 100},
+            "client": f"192.0.2.7 with key {fingerprint(KEY)}",
+            "state": "done",
+            "outcome": None,
+            "requested": "2023-11-14T22:13:20Z",
+            "began": "2023-11-14T22:13:21Z",
+            "ended": "2023-11-14T22:13:29Z",
+            "status": 200,
+            "error": None,
+            "details": None,
+            "warnings": ["odd"],
+        }
+    ]
+    data = {"vm_id": 100, "started": True, "warnings": ["odd"]}
+    repeat = change(api, "clone", new_vm_id=None, headers=ONCE)
+    assert_success(repeat, "Cloned VM 104 to new VM 100 (web)", data)
+
+
+@table(
+    "text, outcome",
+    {
+        "queued": (QUEUED_LINE, "nothing_done"),
+        "begun": (QUEUED_LINE + BEGUN_LINE, "unknown"),
+        "torn as it began": (QUEUED_LINE + BEGUN_LINE[:1], "unknown"),
+        "zeros after a power failure": (QUEUED_LINE + "\0" * 400, "unknown"),
+        "torn as it ended": (BEGUN_LINE + DONE_LINE[:-9], "unknown"),
+    },
+)
+def test_an_unfinished_record_is_nothing_done_only_if_it_says_queued(start, text, outcome):
+    (row,) = operations(start_with_record(start, text))
+    assert (row["state"], row["outcome"]) == ("failed", outcome)
+
+
+@table(
+    "text",
+    {
+        "empty": "",
+        "binary": b"\0\xff" * 300,
+        "another JSON value": "[1]\n",
+        "a missing field": DONE_LINE.replace('"client"', '"other"'),
+        "a wrong type": DONE_LINE.replace('"clone_id": 100', '"clone_id": [100]'),
+        "a wrong result": DONE_LINE.replace('"error": null', '"error": 1'),
+        "an impossible time": DONE_LINE.replace("1700000000.25", "-1e99"),
+        "no container": DONE_LINE.replace('"vm_id": 104, ', ""),
+        "an unknown endpoint": DONE_LINE.replace("/clone/create", "/clone/later"),
+        "another id": DONE_LINE.replace("5f0c", "../a"),
+    },
+)
+def test_a_damaged_record_is_named_and_skipped(start, text):
+    api = start_with_record(start, text)
+    api.wait_for_log("5f0c9d1be2a37468.jsonl", "error_log")
+    assert get_data(api, "/operations") == []
+
+
+def test_a_record_from_the_future_does_not_reserve_an_id_for_long(start):
+    old = start()
+    old.host.add(104)
+    write_file(old.host.records / "5f0c9d1be2a37468.jsonl", DONE_LINE.replace("17000", "40000"))
+    assert clone_with_any_id(restart(start, old, constants={"ID_REUSE_SECONDS": 0}), 104) == 100
+
+
+def test_records_are_private_and_contain_no_keys(start):
+    odd_key = 'quote"backslash\\0123456789'
+    old = start(authentication={"api_keys": [odd_key]})
+    old.host.add(104)
+    request = {"description": f"{KEY} {odd_key}", "headers": {"Idempotency-Key": "my-own-secret"}}
+    assert change(old, "snapshot", **request).status == 200
+    (path,) = old.host.records.iterdir()
+    assert path.stat().st_mode & 0o777 == 0o600
+    assert not re.search(f"{KEY}|backslash|my-own-secret", path.read_text())
+    assert change(restart(start, old), "snapshot", **request).status == 200
+    assert len(old.host.changes()) == 1
+
+
+def test_without_a_state_directory_operations_are_only_in_memory(start):
+    old = start(environment={"STATE_DIRECTORY": ""})
+    old.host.add(104)
+    assert [change(old, "resize", headers=ONCE).status for _ in range(2)] == [200, 200]
+    assert (len(old.host.changes()), os.listdir(old.host.records)) == (1, [])
+    assert (old.stop(), old.log("error_log")) == (0, "")
+
+
+def test_changes_go_on_if_the_state_directory_cannot_be_written(start):
+    old = start()
+    old.host.add(104)
+    old.host.records.rmdir()
+    old.host.records.touch()  # root may write whatever a directory's mode says
+    api = restart(start, old)
+    with api.host.hold("set", 104):
+        assert change(api, "set", headers=ASYNC).status == 202
+        assert change(api, "resize", headers={**ONCE, **ASYNC}).status == 202
+    assert_success(change(api, "resize", headers=ONCE), GROWN)
+    assert len(api.host.changes()) == 2
+    wait_until(lambda: api.log("error_log") == Mentions(api.host.records, "cannot be written"))
+
+
+@contextlib.contextmanager
+def queued_resize(api):
+    """Yield the path of the record of a resize, whose turn comes when the block ends."""
+    api.host.add(104)
+    with api.host.hold("set", 104):
+        assert change(api, "set", headers=ASYNC).status == 202
+        api.host.wait_until_held("set", 104)
+        yield api.host.records / f"{change(api, 'resize', headers=ASYNC).body['operation']}.jsonl"
+
+
+def test_a_queued_record_that_cannot_be_updated_is_deleted(api):
+    with api.host.hold("resize", 104):
+        with queued_resize(api) as path:
+            path.unlink()
+            path.symlink_to("/dev/full")
+        api.host.wait_until_held("resize", 104)
+        assert not path.is_symlink()
+    wait_for_states(api, ["done", "done"])
+
+
+@table("damage", {"an error": Path.mkdir, "a hang": os.mkfifo})
+def test_a_change_is_refused_if_its_record_would_go_on_saying_queued(start, damage):
+    api = start(constants={"RECORD_SECONDS": 2})
+    with queued_resize(api) as path:
+        wait_until(lambda: read_file(path))
+        path.unlink()
+        damage(path)
+    row, _ = wait_for_states(api, ["failed", "done"])
+    assert (row["status"], row["outcome"]) == (503, "nothing_done")
+    assert row["error"] == Mentions(api.host.records)
+    assert change(api, "stop").status == 200, "a change without such a record goes on"
+    assert api.host.changes() == ["pct set 104 --cores 1"]
+    api.wait_for_log(str(api.host.records), "error_log")
 
 
 # Files that are replaced, missing or hanging
@@ -4039,7 +4419,7 @@ def test_a_file_that_hangs_does_not_delay_other_requests(start):
         api.background(api.get, "/resource/vm/list"),
         api.background(change, api, "set", 105),
     ]
-    wait_for_states(api, ["waiting"], 105)
+    wait_until(lambda: api.count_connections() == 3)
     assert api.get("/routes").status == 200
     assert change(api, "set").status == 200
     assert not any(request.done() for request in hanging)
@@ -4523,6 +4903,7 @@ def test_scaling_is_counted_by_container_resource_and_result(start):
     assert change(api, "memory").status == 500
     assert change(api, "set", cores=9).status == 400
     assert change(api, "set", 555555).status == 404
+    wait_until(lambda: len(samples_of(api, "scaling_")) == 7)  # ids are looked up afterwards
     assert samples_of(api, "scaling_") == {
         'scaling_actions_total{container_id="104",resource="cpu",action="set"}': 2,
         'scaling_actions_total{container_id="104",resource="ram",action="set"}': 1,
@@ -4533,6 +4914,12 @@ def test_scaling_is_counted_by_container_resource_and_result(start):
         # A client can invent any number of ids, so they do not become labels.
         'scaling_failures_total{container_id="unknown",resource="cpu",reason="not_found"}': 1,
     }
+
+
+def test_counting_a_refusal_does_not_wait_for_the_cluster_file_system(start):
+    api = start(containers={"protected": [104]}, constants={"FILE_SECONDS": 600})
+    make_hang(api.host.pve / ".vmlist")
+    assert_error(change(api, "set"), 403, "nothing_done")
 
 
 def test_requests_and_commands_are_counted(start):
@@ -4634,6 +5021,14 @@ def test_the_main_log_has_the_client_and_the_command_of_a_change(start):
     assert Mentions("/scale/cores", 104, "127.0.0.1", fingerprint(KEY)) in lines
     assert Mentions("pct set 104 --cores 1") in lines
     assert api.log("error_log") == ""
+
+
+def test_the_main_log_has_the_operation_and_its_command_while_that_hangs(api):
+    api.host.add(104)
+    with api.host.hold("resize", 104):
+        running, queued = (change(api, "resize", headers=ASYNC).body["operation"] for _ in range(2))
+        for text in (running, queued, "pct resize 104 rootfs +5G"):
+            api.wait_for_log(text)
 
 
 def test_the_access_log_has_a_line_for_each_request(start):
@@ -4893,6 +5288,20 @@ def test_a_reload_keeps_no_value_of_the_old_file(start, tmp_path):
     assert get_as(api, "192.0.2.7").headers["X-RateLimit-Limit"] == "120"
     assert change(api, "set").status == 200
     wait_until(lambda: "/scale/cores" in read_file(tmp_path / "new.log", ""))
+
+
+def test_a_slow_reload_does_not_bring_back_a_revoked_key(start):
+    api = start(authentication={"api_keys": [OTHER_KEY]})
+    old_text = api.config_path.read_bytes()
+    make_hang(api.config_path)
+    api.reload()
+    with open(api.config_path, "wb") as fifo:  # this returns when the daemon has opened it
+        api.write_config()
+        api.reload()
+        time.sleep(0.3)  # for the second reload to overtake the first, if it can
+        fifo.write(old_text)
+    wait_until(lambda: api.log().count(" INFO reloaded ") == 2)
+    assert api.get("/routes", key=OTHER_KEY).status == 401
 
 
 def test_a_reload_that_hangs_blocks_neither_requests_nor_a_stop(start):
@@ -5304,11 +5713,17 @@ def test_the_unit_has_no_directive_that_restricts_pct():
     harmless = {
         "Type", "ExecStart", "ExecReload", "Restart", "RestartSec", "RestartPreventExitStatus",
         "WatchdogSec", "Environment", "KillMode", "SendSIGKILL", "TimeoutStopSec", "LimitCORE",
-        "LimitNOFILE", "TasksMax", "OOMPolicy", "KeyringMode",
+        "LimitNOFILE", "TasksMax", "OOMPolicy", "KeyringMode", "StateDirectory",
+        "StateDirectoryMode",
     }  # fmt: skip
     directives = set(re.findall("(?m)^([A-Za-z]+)=", service))
     assert "ExecStart" in directives
     assert directives - harmless == set()
+
+
+def test_the_unit_has_a_private_state_directory():
+    lines = (HERE / "lxc_autoscale_api.service").read_text().splitlines()
+    assert {"StateDirectory=lxc_autoscale_api", "StateDirectoryMode=0700"} <= set(lines)
 
 
 def test_the_unit_checks_the_configuration_before_it_signals_a_reload():
@@ -6754,6 +7169,7 @@ ADMINISTRATORS_FILES = [
     DROP_IN,
     f"etc/cron.d/{NAME}",
     "etc/lxc_autoscale_ml/api_key",
+    f"var/lib/{NAME}/0123456789abcdef.jsonl",
     "var/log/autoscaleapi.log",
     "var/log/autoscaleapi_access.log.2.gz",
     "var/log/autoscaleapi_error.log-2024",

@@ -150,6 +150,7 @@ class Daemon(Client):
         environment = {
             "PATH": str(host.directory / "bin"),
             "CREDENTIALS_DIRECTORY": str(host.directory / "no-credentials"),
+            "STATE_DIRECTORY": str(host.records),
             **(environment or {}),
         }
         self.process = spawn(["--config", self.config_path], environment, host.directory)

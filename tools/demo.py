@@ -135,6 +135,7 @@ def run_demo(directory, port, command):
     config_path.write_text(host.daemon_config(port, key))
 
     environment = {**os.environ, "PATH": str(host.directory / "bin")}
+    environment["STATE_DIRECTORY"] = str(host.records)
     daemon = subprocess.Popen([*command, "--config", config_path], env=environment)
     try:
         wait_until(lambda: daemon.poll() is not None or is_listening(port))

@@ -9,6 +9,7 @@ The directory contains:
     meminfo     /proc/meminfo
     swappiness  /proc/sys/vm/swappiness
     unix        /proc/net/unix, with the command socket of each running container
+    records/    the daemon's $STATE_DIRECTORY
     calls       a log of the commands that were started
     faults/     failures that a test has injected
     holds/      commands that a test is holding
@@ -123,12 +124,13 @@ class Host:
     def __init__(self, directory, nodes=()):
         self.directory = Path(directory)
         self.pve = self.directory / "pve"
+        self.records = self.directory / "records"
         self.nodes = list(nodes)
         self.name = nodes[0] if nodes else "proxmox"
         self.addresses = {node: f"192.0.2.{11 + i}" for i, node in enumerate(nodes)}
         self.serial_numbers = itertools.count(1)
 
-        for name in ("addresses", "bin", "lib", "locks", "spare", "tmp"):
+        for name in ("addresses", "bin", "lib", "locks", "records", "spare", "tmp"):
             (self.directory / name).mkdir(parents=True)
         (self.directory / "locks/alive").touch()
         (self.directory / "nodename").write_text(self.name + "\n")
