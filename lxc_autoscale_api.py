@@ -235,6 +235,9 @@ class Endpoint(NamedTuple):
     scales: str = ""  # the resource that it scales, for /metrics; it gets the short timeout
     is_heavy: bool = False  # heavy changes share three quarters of proxmox.max_commands
     needs_quorum: bool = True
+    # What a pool key may reach: the member of its pool that `vm_id` names, and nothing without
+    # that parameter; what the endpoint selects by its argument `pool`; or everything.
+    for_pool_keys: Literal["member", "selection", "all"] = "member"
 
 
 ENDPOINTS: dict[str, Endpoint] = {}
@@ -247,7 +250,11 @@ def endpoint(
 
     def register(function: Any) -> Any:
         known = inspect.signature(function).parameters.items()
-        names = {name: value.default is value.empty for name, value in known if name != "change"}
+        names = {
+            name: value.default is value.empty
+            for name, value in known
+            if name != "change" and value.kind != value.KEYWORD_ONLY  # these are not the client's
+        }
         # A wrong placeholder must fail now, and not after a container has been changed.
         # new_vm_id is optional, but by then the daemon has chosen one.
         success.format(**{name: 0 for name in names if names[name] or name == "new_vm_id"})
@@ -463,18 +470,21 @@ def clone(
     gateway: str = "",
     storage: str | None = None,
     full: bool | None = None,
+    pool: str | None = None,
 ) -> Cloned:
     """Clone a running or stopped container, and start the clone."""
     source = change.ct
     if new_vm_id in guests():
         raise ApiError(409, f"The id {new_vm_id} is already in use")
+    if pool and pool not in resource_pools().names:
+        raise ApiError(404, f"Pool '{pool}' does not exist")
     if ip and "net0" not in source.conf.networks:
         raise ApiError(409, f"VM {vm_id} has no net0, so ip cannot be set")
     if source.runs and full is False:
         raise ApiError(409, f"VM {vm_id} is running, so only a full clone is possible")
-    pools = thin_pools() if full or not source.conf.flag("template") else {}
-    needs = fetch_space_for(source, storage, pools)
-    if too_full := find_full_pool(change, pools, needs):
+    thin = thin_pools() if full or not source.conf.flag("template") else {}
+    needs = fetch_space_for(source, storage, thin)
+    if too_full := find_full_pool(change, thin, needs):
         hint = f"if it has deleted much data, first run: pct fstrim {vm_id}"
         raise ApiError(409, f"VM {vm_id} does not fit on storage '{too_full}'; {hint}")
     with snapshot_if_running(change) as snapshot:
@@ -484,10 +494,11 @@ def clone(
             hostname=new_vm_name.replace("_", "-"),  # pct allows no _
             storage=storage,
             full=full,
+            pool=pool,
             snapname=snapshot,
         )
     # If a thin pool fills up, pct may exit 0 although files are missing or corrupt.
-    is_full = change.read(find_full_pool, change, pools, dict.fromkeys(needs, 0))
+    is_full = change.read(find_full_pool, change, thin, dict.fromkeys(needs, 0))
     if is_full or "/etc not present in CT" in step.printed:
         message = f"The clone {new_vm_id} is corrupt, because its storage has filled up"
         raise ApiError(500, message, step.printed)
@@ -511,7 +522,8 @@ def free_ids() -> Iterator[int]:
             cause = f"next-id in datacenter.cfg starts at {lower}, but ids above {MAX_ID}"
             raise ApiError(409, f"{cause} cannot be used with this API; send new_vm_id")
         ids = range(lower, min(upper, MAX_ID + 1))
-    taken = {*guests(), *rules.protected, *rules.clone_only}
+    # A clone that fails late stays in its pool, whose keys would reach the next one with that id.
+    taken = {*guests(), *resource_pools().by_id, *rules.protected, *rules.clone_only}
     return (vm_id for vm_id in ids if vm_id not in taken)
 
 
@@ -1015,6 +1027,7 @@ class Operation:
     request_hash: str  # of its path and parameters
     clone_id: int | None  # given, or reserved later
     process: str  # that carries it out; see `identify`
+    pool: str = ""  # to which its API key was confined on arrival
     id: str = field(default_factory=lambda: os.urandom(8).hex())
     requested: float = field(default_factory=time.monotonic)
     began: float | None = None
@@ -1022,6 +1035,7 @@ class Operation:
     result: Result | None = None
     # The rest is not recorded. Added to the times above, `epoch` gives the time of day.
     epoch: float = field(default_factory=lambda: time.time() - time.monotonic())
+    key: str = field(default="", repr=False)  # its API key
     is_async: bool = False  # it begins even if no client waits for it
     waiters: set[Callable[[], bool]] = field(default_factory=set)  # is the client disconnected?
     busy_since: float | None = None  # its last command began then; None while it only waits
@@ -1055,6 +1069,7 @@ class Operation:
 def admit(operation: Operation) -> None:
     """Check a new operation, and note its container: another may get the id while it waits."""
     operation.route.check(**operation.parameters)
+    confine(operation.key, operation.route, operation.parameters, list(operations.unfinished))
     with suppress(NoSuchContainer):  # that is reported when its turn has come
         operation.macs = find(operation.vm_id).mac_addresses()
 
@@ -1064,6 +1079,7 @@ def carry_out(operation: Operation) -> Result:
     route, vm_id = operation.route, operation.vm_id
     try:
         route.check(**operation.parameters)  # the configuration may have been reloaded
+        confined = confine(operation.key, route, operation.parameters)
         node = find(vm_id).node
         if not cluster().is_quorate and (route.needs_quorum or ha_state(vm_id)):
             still_possible = "only containers that HA does not manage can be stopped"
@@ -1076,7 +1092,7 @@ def carry_out(operation: Operation) -> Result:
     except ApiError as error:
         return failure(error, NOTHING_DONE)
     change = Change(vm_id, before, partial(operations.set_busy, operation))
-    return change.apply(route.call, operation.arguments)
+    return change.apply(route.call, operation.arguments | confined)
 
 
 def refuse_if_replaced(ct: Container, operation: Operation) -> None:
@@ -1359,9 +1375,10 @@ def end_time(operation: Operation) -> float:
 
 def overdue(operation: Operation, blockers: list[Operation], is_same_container: bool) -> ApiError:
     """Return why an operation has not got its turn in time."""
+    other = str(blockers[0]) if operation.pool in ("", blockers[0].pool) else "another client's"
     if is_same_container:
-        return ApiError(409, f"VM {operation.vm_id} is busy with: {blockers[0]}")
-    return ApiError(503, f"{len(blockers)} other changes are running, among them: {blockers[0]}")
+        return ApiError(409, f"VM {operation.vm_id} is busy with another change: {other}")
+    return ApiError(503, f"{len(blockers)} other changes are running, among them: {other}")
 
 
 # The records of operations, which outlive the process
@@ -1377,6 +1394,7 @@ RECORDED: dict[str, type | tuple[type, ...]] = {
     "request_hash": str,
     "clone_id": (int, type(None)),
     "process": str,
+    "pool": str,
 }
 TIMES = "requested", "began", "ended"
 
@@ -1391,7 +1409,7 @@ def format_record(operation: Operation) -> JSON:
 def parse_record(line: str) -> Operation | None:
     """Return None if a line is damaged."""
     try:
-        record = json.loads(line)
+        record = {"pool": "", **json.loads(line)}  # the first format has no pool
         if not all(isinstance(record[name], kind) for name, kind in RECORDED.items()):
             return None
         route = ENDPOINTS[record["endpoint"]]
@@ -1556,7 +1574,7 @@ def any_of(*patterns: str) -> str:
 NEVER = "(?!)"  # matches no error
 ALWAYS = ""  # matches every error
 # Proxmox's checks before it touches anything (PVE::API2::LXC, PVE::AbstractConfig).
-NOT_FOUND = r"^(Configuration file|snapshot) '[^']*' does not exist$"
+NOT_FOUND = r"^(Configuration file|snapshot|403 Permission .* \(pool) '[^']*' does not exist\)?$"
 INVALID = r"\(reserved name\)$|^parameter '\w+' not allowed for linked clones$"
 NO_QUORUM = r"^cluster not ready - no quorum\?$|^Unable to load access control list"
 CANNOT_ROLL_BACK = r"^can't rollback, |^you can't rollback|^unable to rollback to incomplete"
@@ -1989,7 +2007,7 @@ def check_health() -> Annotated[Response, Health]:
 readers: dict[str, threading.Semaphore] = defaultdict(lambda: threading.Semaphore(MAX_SSH))
 
 
-@endpoint("GET", "/resource/node/status")
+@endpoint("GET", "/resource/node/status", for_pool_keys="all")
 def show_node(node_name: str) -> Success[NodeStatus]:
     """Show a node's load, memory and disk usage."""
     nodes = {node.name: node for node in managed_nodes()}
@@ -2011,11 +2029,17 @@ def show_node(node_name: str) -> Success[NodeStatus]:
 # Endpoints that read
 
 
-@endpoint("GET", "/resource/vm/list")
-def list_containers() -> Success[list[ContainerJSON]]:
+@endpoint("GET", "/resource/vm/list", for_pool_keys="selection")
+def list_containers(tag: str = "", pool: str = "") -> Success[list[ContainerJSON]]:
     """List the containers of all nodes, with their usage."""
-    observations = observe(containers_on(managed_nodes()), read_cgroups=False)
-    rows = [status_of(observation) for observation in observations]
+    pools = resource_pools().by_id if pool else pools_to_show()
+    containers = [
+        ct
+        for ct in containers_on(managed_nodes())
+        if (not tag or tag in ct.conf.tags) and (not pool or pool == pools.get(ct.vm_id))
+    ]
+    observations = observe(containers, read_cgroups=False)
+    rows = [status_of(seen, pools.get(seen.ct.vm_id)) for seen in observations]
     return Success(f"Found {len(rows)} containers", rows)
 
 
@@ -2042,10 +2066,19 @@ def taking_turns() -> Iterator[None]:
 def show_status(vm_id: int) -> Success[ContainerStatus]:
     """Show a container's state, usage and IP addresses."""
     (observation,) = observe([find(vm_id)])
-    return Success(f"Retrieved status for VM {vm_id}", status_of(observation))
+    row = status_of(observation, pools_to_show().get(vm_id))
+    return Success(f"Retrieved status for VM {vm_id}", row)
 
 
-def status_of(observation: Observation) -> ContainerStatus:
+def pools_to_show() -> dict[int, str]:
+    """Return the pool of each container, as far as that is known without waiting."""
+    try:
+        return resource_pools(may_wait=False).by_id
+    except ApiError:
+        return {}
+
+
+def status_of(observation: Observation, pool: str | None) -> ContainerStatus:
     ct, runs, conf = observation.ct, observation.runs, observation.ct.conf
     usage = Usage._make([0] * len(Usage._fields)) if runs is False else observation.usage
     uptime = usage.uptime
@@ -2069,6 +2102,7 @@ def status_of(observation: Observation) -> ContainerStatus:
         template=conf.flag("template"),
         onboot=conf.flag("onboot"),
         tags=conf.tags,
+        pool=pool,
         cores=conf.cores,
         cpu=in_unit(cpus, 1),
         cpu_usage=in_unit(share, PERCENT),
@@ -2154,7 +2188,7 @@ def list_snapshots(vm_id: int) -> Success[list[Snapshot]]:
     return Success(f"Found {len(rows)} snapshots for VM {vm_id}", rows)
 
 
-@endpoint("GET", "/resource/cluster/status")
+@endpoint("GET", "/resource/cluster/status", for_pool_keys="all")
 def show_cluster() -> Success[ClusterStatus]:
     """Show the cluster's nodes and quorum."""
     state = cluster()
@@ -2197,14 +2231,17 @@ def node_status(node: Node, *texts: str | None) -> NodeStatus:
     )
 
 
-@endpoint("GET", "/operations")
-def list_operations(id: str = "", vm_id: int = 0) -> Success[list[OperationJSON]]:
+@endpoint("GET", "/operations", for_pool_keys="selection")
+def list_operations(
+    id: str = "", vm_id: int = 0, *, pool: str = ""
+) -> Success[list[OperationJSON]]:
     """List the most recent changes, newest first."""
     with operations.lock:
         rows = [
             describe_operation(operation)
             for operation in reversed(operations.by_id.values())
-            if id.lower() in ("", operation.id) and (not vm_id or vm_id in operation.vm_ids)
+            if id.lower() in ("", operation.id) and pool in ("", operation.pool)
+            if not vm_id or vm_id in operation.vm_ids
         ]
     return Success(f"Found {len(rows)} operations", rows)
 
@@ -2248,7 +2285,7 @@ def show_metrics() -> Annotated[Response, "text/plain"]:
     return Response(200, text.encode(), {}, "text/plain; version=0.0.4; charset=utf-8")
 
 
-@endpoint("GET", "/routes")
+@endpoint("GET", "/routes", for_pool_keys="all")
 def list_routes() -> Annotated[Response, Routes]:
     """List all endpoints."""
     routes = [
@@ -2441,6 +2478,24 @@ def parse_section_file(text: str) -> dict[tuple[str, str], dict[str, str]]:
         elif option := re.fullmatch(r"\s+(\S+)(\s.*)?", line):
             options.setdefault(option[1], (option[2] or "").strip())
     return sections
+
+
+class ResourcePools(NamedTuple):
+    names: set[str]
+    by_id: dict[int, str]  # the pool of each member
+
+
+@lru_cache(maxsize=1)
+def parse_resource_pools(text: str) -> ResourcePools:
+    """Parse the lines `pool:NAME:COMMENT:ID,ID:…` of user.cfg, like PVE::AccessControl."""
+    pools = ResourcePools(set(), {})
+    for line in text.split("\n"):
+        kind, name, _comment, members, *_ = (part.strip() for part in f"{line}:::".split(":"))
+        if kind == "pool" and name:
+            pools.names.add(name)
+            for vm_id in filter(None, map(to_int, re.split(r"[,;\s]+", members))):
+                pools.by_id.setdefault(vm_id, name)
+    return pools
 
 
 def parse_size(text: str) -> int | None:
@@ -2851,6 +2906,10 @@ def memory_of(node: Node) -> int | None:
     if not node.local:
         return report_of(node).memory
     return (counter(read_text(MEMINFO), "MemTotal:") or 0) * 1024
+
+
+def resource_pools(may_wait: bool = True) -> ResourcePools:
+    return parse_resource_pools(read_pve("user.cfg", may_wait))
 
 
 def storages() -> dict[tuple[str, str], dict[str, str]]:
@@ -3513,22 +3572,59 @@ def key_of(request: Request) -> str:
 
 
 def authenticate(request: Request) -> str:
-    """Return the fingerprint of a request's API key; raise 401 or 403 if it is not sufficient."""
+    """Return a request's API key; raise 401 or 403 if it is not sufficient."""
     given = key_of(request)
-    keys = config.authentication
+    roles = config.roles
     # This takes the same time however much of a key is right.
-    matches = [key for key in keys.all_keys if hmac.compare_digest(key.encode(), given.encode())]
+    matches = [key for key in roles if hmac.compare_digest(key.encode(), given.encode())]
     if not matches:
         metrics.count(Metric.AUTH_FAILURES)
         headers = {"WWW-Authenticate": 'ApiKey realm="lxc_autoscale_api"'}
         raise ApiError(401, "Missing or invalid API key", headers=headers)
-    if given in keys.read_only_keys and request.method in CHANGE_METHODS:
+    if roles[given].is_read_only and request.method in CHANGE_METHODS:
         raise ApiError(403, "This API key is read-only (authentication.read_only_keys)")
-    return fingerprint(given)
+    return given
 
 
-def dispatch(request: Request, key_id: str) -> Response:
-    """Call a read endpoint, or queue a change. `key_id` is the fingerprint of the client's key."""
+def confine(key: str, route: Endpoint, parameters: JSON, pending: Sequence[Operation] = ()) -> JSON:
+    """Refuse what an API key may not reach now; return the arguments that confine an endpoint.
+
+    Every request with a key passes here, and a change again when its turn comes. On a change's
+    arrival, `pending` are the unfinished operations.
+    """
+    role = config.roles.get(key) if config.authentication.enabled else Role()
+    if role is None or (role.is_read_only and route.method in CHANGE_METHODS):
+        raise ApiError(403, "This API key has lost its access since the request arrived")
+    if not role.pool or route.for_pool_keys == "all":
+        return {}
+    confined = f"This API key is confined to pool '{role.pool}'"
+    pools = resource_pools()
+    if role.pool not in pools.names:
+        raise ApiError(403, f"{confined}, which does not exist")
+    if parameters.get("pool", role.pool) != role.pool:
+        raise ApiError(403, f"{confined}, and cannot name another")
+    if route.for_pool_keys == "selection":
+        return {"pool": role.pool}
+    if "vm_id" not in parameters:
+        raise ApiError(403, f"{confined}, and cannot use {route.path}")
+
+    vm_id, new_id = parameters["vm_id"], parameters.get("new_vm_id")
+    is_coming = any(each.clone_id == vm_id and each.pool == role.pool for each in pending)
+    leaves_it_alone = route.method == "GET" or route.path == "/clone/create"
+    is_source = leaves_it_alone and vm_id in config.containers.clone_only
+    if pools.by_id.get(vm_id) != role.pool and not is_coming and not is_source:
+        if vm_id not in guests():
+            raise NoSuchContainer(f"VM {vm_id} does not exist")
+        raise ApiError(403, f"{confined}, of which VM {vm_id} is not a member")
+    if new_id:  # otherwise changes of that id's container would wait behind this request
+        is_reserved = any(new_id in each.vm_ids for each in pending)
+        if is_reserved or new_id in guests() or pools.by_id.get(new_id, role.pool) != role.pool:
+            raise ApiError(409, f"The id {new_id} is already in use")
+    return {"pool": role.pool} if "pool" in route.parameters else {}
+
+
+def dispatch(request: Request, key: str) -> Response:
+    """Call a read endpoint, or queue a change. `key` is empty if the request needs no API key."""
     route = ENDPOINTS.get(request.path)
     if not route:
         path = redact(request.path)[:200]
@@ -3541,12 +3637,15 @@ def dispatch(request: Request, key_id: str) -> Response:
         raise ApiError(405, f"Method not allowed; use {route.method} for this path", headers=allow)
     parameters = validate(route, sent_parameters(route, request))
     if route.method in CHANGE_METHODS:
-        return submit_change(route, parameters, request, key_id)
+        return submit_change(route, parameters, request, key)
+    if key:
+        parameters |= confine(key, route, parameters)
     result: Success[Any] | Response = route.call(**parameters)
     return result.response() if isinstance(result, Success) else result
 
 
-def submit_change(route: Endpoint, parameters: JSON, request: Request, key_id: str) -> Response:
+def submit_change(route: Endpoint, parameters: JSON, request: Request, key: str) -> Response:
+    key_id = fingerprint(key) if key else ""
     client = f"{request.client} with key {key_id}" if key_id else request.client
     idempotency_key = request.headers.get("idempotency-key", "")
     is_async = "respond-async" in request.headers.get("prefer", "").lower()
@@ -3559,6 +3658,8 @@ def submit_change(route: Endpoint, parameters: JSON, request: Request, key_id: s
         request_hash=digest(json.dumps([route.path, parameters], sort_keys=True)),
         clone_id=parameters.get("new_vm_id"),
         process=operations.process,
+        pool=config.roles.get(key, Role()).pool,
+        key=key,
     )
     operation = operations.submit(operation, request.has_disconnected, is_async)
 
@@ -3667,6 +3768,7 @@ BOOLEAN = Rule(
 NAME = "[A-Za-z0-9_][A-Za-z0-9_-]*"  # pct would take a name that starts with - for an option
 DNS_LABEL = "[A-Za-z0-9]([A-Za-z0-9_-]*[A-Za-z0-9])?"
 DISK = "(rootfs|mp([0-9]|[1-9][0-9]|1[0-9]{2}|2[0-4][0-9]|25[0-5]))"
+POOL = "[A-Za-z0-9_.][A-Za-z0-9_.-]*(/[A-Za-z0-9_.-]+){0,2}"
 PRINTABLE_LINES = r"[^\x00-\x09\x0b\x0c\x0e-\x1f\x7f-\x9f]*"
 # Proxmox accepts no prefix shorter than 8 in net0.
 DHCP_OR_CIDR = "(dhcp|[0-9A-Fa-f:.]+/([89]|[1-9][0-9]|1[0-2][0-9]))"
@@ -3691,6 +3793,8 @@ PARAMETERS = {
     "timeout": integer(1, 3600, "seconds; default: 60"),
     "node_name": string(NAME, 50, "1 to 50 letters, digits, - or _, not starting with -"),
     "id": string("[0-9A-Fa-f]{16}", 16, "16 hexadecimal digits"),
+    "pool": string(POOL, 300, "the name of a resource pool, such as web or web/blue"),
+    "tag": string("[A-Za-z0-9_][A-Za-z0-9_+.-]*", 300, "one tag, such as web"),
 }
 ALIASES = {
     "lxc_id": "vm_id",
@@ -3705,9 +3809,15 @@ def sent_parameters(route: Endpoint, request: Request) -> list[tuple[str, Any]]:
     """Return the names and values in a request's query and body, repeated names included."""
     if request.path in OPEN_PATHS:
         return []  # monitors and browsers add all sorts of queries
-    if not route.parameters:  # only a parameter of this API is a mistake here
-        pairs = parse_qsl(request.query)
-        return [(name, value) for name, value in pairs if name in PARAMETERS or name in ALIASES]
+    is_list = route.path == "/resource/vm/list"
+    if is_list or not route.parameters:
+        # These ignore a query, unless it looks like a filter or is another endpoint's parameter.
+        filters = {"tag", *ContainerJSON.__annotations__} if is_list else set()
+        mistakes = {*PARAMETERS, *ALIASES} - {"tag", "pool"}
+        pairs = parse_qsl(request.query, keep_blank_values=True)
+        return [
+            (name, text) for name, text in pairs if name in filters or (text and name in mistakes)
+        ]
     try:
         pairs = parse_qsl(
             request.query, keep_blank_values=True, errors="strict", max_num_fields=100
@@ -3858,6 +3968,7 @@ class ContainerStatus(TypedDict):
     template: bool
     onboot: bool
     tags: list[str]
+    pool: Optional[str]
     cores: Optional[int]
     cpu: Optional[float]
     cpu_usage: Optional[Percent]
@@ -4091,7 +4202,7 @@ def describe_endpoint(path: str, route: Endpoint, components: JSON) -> JSON:
     return operation
 
 
-@endpoint("GET", "/openapi.json")
+@endpoint("GET", "/openapi.json", for_pool_keys="all")
 def show_openapi() -> Annotated[Response, JSON]:
     """Describe this API in OpenAPI 3.1."""
     components: JSON = {}
@@ -4479,14 +4590,6 @@ class AuthenticationConfig:
     read_only_keys: tuple[str, ...] = setting((), API_KEY)
     metrics: str = setting("open", one_of("open", "key"))
 
-    @cached_property
-    def write_keys(self) -> list[str]:
-        return [key for key in (self.api_key, *self.api_keys) if key]
-
-    @cached_property
-    def all_keys(self) -> list[str]:
-        return list(dict.fromkeys([*self.write_keys, *self.read_only_keys]))
-
 
 @dataclass(frozen=True)
 class RateLimitingConfig:
@@ -4523,6 +4626,13 @@ class ProxmoxConfig:
     long_change_timeout_seconds: int = setting(3600, SECONDS)
 
 
+class Role(NamedTuple):
+    """What an API key may do; by default everything."""
+
+    is_read_only: bool = False
+    pool: str = ""  # to which it is confined
+
+
 @dataclass(frozen=True)
 class Config:
     """The whole configuration. It never changes: a reload replaces it."""
@@ -4533,7 +4643,8 @@ class Config:
     logging: LoggingConfig = LoggingConfig()
     containers: ContainersConfig = ContainersConfig()
     proxmox: ProxmoxConfig = ProxmoxConfig()
-    # Only the dataclasses above are sections of the file.
+    # The dataclasses above are sections of the file. The rest is derived from it.
+    roles: dict[str, Role] = field(default_factory=dict)  # by API key, with those of `pool_keys`
     tls: ssl.SSLContext | None = None
     warnings: tuple[str, ...] = ()  # about what is valid, but probably not intended
 
@@ -4593,7 +4704,7 @@ def build_config(document: Document, credential: str) -> Config:
     values = document.values
     if not values.get("authentication.api_key") and not values.get("authentication.api_keys"):
         values["authentication.api_key"] = credential
-    known = set(SECTIONS)
+    known = {*SECTIONS, *(name for name in document.lines if name.partition(".")[0] == "pool_keys")}
     sections = {}
     for name, defaults in SECTIONS.items():
         sections[name] = build_section(document, name, defaults)
@@ -4601,12 +4712,7 @@ def build_config(document: Document, credential: str) -> Config:
     for name in document.lines.keys() - known:
         document.reject(name, "is unknown; the sample lxc_autoscale_api.yaml lists all settings")
 
-    new = Config(**sections)
-    keys = new.authentication
-    if keys.enabled and not keys.write_keys:
-        document.reject("authentication.api_key", "is missing; create one: openssl rand -hex 32")
-    if set(keys.write_keys) & set(keys.read_only_keys):
-        document.reject("authentication.read_only_keys", "lists a key that also has write access")
+    new = Config(**sections, roles=build_roles(document, sections["authentication"]))
     try:
         return replace(new, tls=load_tls(new.server))
     except ValueError as error:
@@ -4618,20 +4724,31 @@ def build_section(document: Document, section: str, defaults: Any) -> Any:
     given: dict[str, Any] = {}
     for declared in fields(defaults):
         name = f"{section}.{declared.name}"
-        rule: Rule = declared.metadata["rule"]
-        value = document.values.get(name)
-        if value in (None, ""):
-            continue  # an empty value means the default
-        if not isinstance(declared.default, tuple):
-            if (parsed := rule.parse(value)) is None:
-                document.reject(name, f"must be {rule.description}")
-            else:
-                given[declared.name] = parsed
-        elif isinstance(value, list) and None not in (items := tuple(map(rule.parse, value))):
-            given[declared.name] = items
-        else:
-            document.reject(name, f"must be a list, each item {rule.description}")
+        given[declared.name] = document.get(name, declared.metadata["rule"], declared.default)
     return replace(defaults, **given)
+
+
+def build_roles(document: Document, settings: AuthenticationConfig) -> dict[str, Role]:
+    lists = {
+        "authentication.api_keys": (Role(), (settings.api_key, *settings.api_keys)),
+        "authentication.read_only_keys": (Role(is_read_only=True), settings.read_only_keys),
+    }
+    for name in document.values:
+        section, _, pool = name.partition(".")
+        if section == "pool_keys":
+            lists[name] = Role(pool=pool), document.get(name, API_KEY, ())
+            if PARAMETERS["pool"].parse(pool) is None:
+                document.reject(name, f"must be {PARAMETERS['pool'].description}")
+            if lists[name][1] and not settings.enabled:
+                document.reject(name, "confines nobody while authentication.enabled is false")
+    roles: dict[str, Role] = {}
+    for name, (role, keys) in lists.items():
+        for key in filter(None, keys):
+            if roles.setdefault(key, role) != role:
+                document.reject(name, "lists a key that also has another role")
+    if settings.enabled and all(role.is_read_only for role in roles.values()):
+        document.reject("authentication.api_key", "is missing; create one: openssl rand -hex 32")
+    return roles
 
 
 def load_tls(server: ServerConfig) -> ssl.SSLContext | None:
@@ -4678,6 +4795,21 @@ class Document:
     lines: dict[str, int] = field(default_factory=dict)
     errors: dict[int, str] = field(default_factory=dict)  # the first error of each line
 
+    def get(self, name: str, rule: Rule, default: Any) -> Any:
+        """Return a setting in its type. It is a list if its default is a tuple."""
+        value = self.values.get(name)
+        if value in (None, ""):
+            return default
+        if not isinstance(default, tuple):
+            if (parsed := rule.parse(value)) is not None:
+                return parsed
+            self.reject(name, f"must be {rule.description}")
+        elif isinstance(value, list) and None not in (items := tuple(map(rule.parse, value))):
+            return items
+        else:
+            self.reject(name, f"must be a list, each item {rule.description}")
+        return default
+
     def reject(self, name: str, error: str) -> None:
         """Record an error at the line of a setting, or of its section if the file lacks it."""
         line = self.lines.get(name) or self.lines.get(name.partition(".")[0], 1)
@@ -4695,7 +4827,7 @@ PLAIN_IN_BRACKETS = re.compile(
     rf"(?:{FIRST_CHARACTER}|-(?=[^{END}]))(?:[^:{END}]|:(?=[^{END}])| +(?=[^#{END}]))*"
 )
 EXPECTED_VALUE = "expected a string or a [list, of, strings]; the value may need quotes"
-YAML_KEY = re.compile(r"""([A-Za-z_][\w.-]*|"[^"\\]+"|'[^']+') *:(?= |$)""", re.ASCII)
+YAML_KEY = re.compile(r"""(\w[\w./-]*|"[^"\\]+"|'[^']+') *:(?= |$)""", re.ASCII)
 HEX = "[0-9A-Fa-f]"
 YAML_ESCAPE = re.compile(rf"\\(?:x({HEX}{{2}})|u({HEX}{{4}})|U({HEX}{{8}})|(.))")
 
@@ -4810,7 +4942,7 @@ def escape_for_log(line: str) -> str:
 
 
 def redact(text: str) -> str:
-    for key in config.authentication.all_keys:
+    for key in config.roles:
         for form in (json.dumps(key)[1:-1], key):  # in JSON, a quote or backslash is escaped
             text = text.replace(form, "[API key]")
     return text
@@ -5027,9 +5159,11 @@ def main() -> int:
         for warning in config.warnings:
             print(f"warning: {warning}", file=sys.stderr)
         print(f"{arguments.config}: ok")
-        for key in config.authentication.all_keys:
-            is_read_only = key in config.authentication.read_only_keys
-            print(f"key {fingerprint(key)}" + (", read-only" if is_read_only else ""))
+        for key, role in config.roles.items():
+            limit = (
+                f", pool {role.pool}" if role.pool else ", read-only" if role.is_read_only else ""
+            )
+            print(f"key {fingerprint(key)}{limit}")
         return 0
     return query_health() if arguments.health else serve(arguments.config)
 

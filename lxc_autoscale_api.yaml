@@ -28,6 +28,12 @@ authentication:
   # Whether /metrics needs an API key: open or key.
   metrics: open
 
+# API keys that reach only the members of a resource pool of Proxmox, and that may read and clone
+# containers.clone_only. Their clones join the pool. A nested pool is a pool of its own.
+pool_keys:
+  # web: ["KEY"]
+  # web/blue: ["ANOTHER_KEY"]
+
 rate_limiting:
   # Whether requests are rate limited. Requests over 127.0.0.1 and ::1 never are.
   enabled: true

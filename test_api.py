@@ -1563,6 +1563,7 @@ STOPPED_STATUS = {
     "template": False,
     "onboot": False,
     "tags": [],
+    "pool": None,
     "cores": 2,
     "cpu": 2,
     "cpu_usage": 0,
@@ -1911,6 +1912,7 @@ PARAMETERS = [
         ["192.0.2.5", "192.0.2.5/7", "192.0.2.5/33", "a/24", 5],
     ),
     Parameter("clone", "storage", ["local-lvm"], ["-x", "a b", "", "a/b", 5]),
+    Parameter("clone", "pool", ["web", "v1.2/b-c/d_e"], ["", "-a", "a b", "a:b", "a/", "a/b/c/d"]),
     Parameter("shutdown", "timeout", [1, 3600], [0, 3601, 1.5]),
 ]
 
@@ -2558,6 +2560,253 @@ def test_the_limits_for_scaling_are_the_lower_of_configuration_and_node(start):
             "memory_mb": {"min": 64, "max": memory},
             "disk_gb": {"min": 8},
         }
+
+
+# Resource pools, and the keys that are confined to them
+
+WEB_KEY, DB_KEY = "web-key-0123456789abcdef", "db-key-0123456789abcdef"
+POOL_KEYS = {"web": [WEB_KEY, OTHER_KEY], "db": [DB_KEY]}
+READS_OF_A_CONTAINER = [
+    path
+    for path, route in module.ENDPOINTS.items()
+    if route.method == "GET" and route.parameters.get("vm_id")
+]
+
+
+@pytest.fixture
+def start_with_pools(start):
+    """Pool web has 104, db 106, and web/blue 108. 107 is in none, nor is the clone source 109."""
+
+    def start_daemon(**options):
+        api = start(**{"pool_keys": POOL_KEYS, "containers": {"clone_only": [109]}, **options})
+        api.host.add_many([104, 106, 107, 108, 109], snapshots=["old"], tags="prod")
+        for pool, vm_id in (("db", 106), ("web", 104), ("web/blue", 108)):
+            api.host.add_to_pool(pool, vm_id)
+        return api
+
+    return start_daemon
+
+
+@pytest.fixture
+def pools(start_with_pools):
+    return start_with_pools()
+
+
+def listed(api, query="", key=KEY):
+    """Return the ids in the list, or the status of its refusal."""
+    response = api.get(f"/resource/vm/list?{query}", key=key)
+    return (
+        [row["vm_id"] for row in response.body["data"]]
+        if response.status == 200
+        else response.status
+    )
+
+
+@table(
+    "vm_id, status",
+    {"another pool": (106, 403), "no pool": (107, 403), "nested": (108, 403), "none": (999, 404)},
+)
+def test_a_pool_key_reaches_no_other_container(pools, vm_id, status):
+    for kind in CHANGES:
+        response = change(pools, kind, vm_id, key=WEB_KEY, headers=ASYNC)
+        assert_error(response, status, "nothing_done", error=Mentions(vm_id))
+    for path in READS_OF_A_CONTAINER:
+        assert_error(pools.get(f"{path}?lxc_id={vm_id}", key=WEB_KEY), status)
+    assert (pools.host.calls(), get_data(pools, "/operations")) == ([], [])
+
+
+@pytest.mark.parametrize("kind", CHANGES)
+def test_a_pool_key_changes_its_members_and_only_clones_a_source(pools, kind):
+    pools.host.set_running(104, True)
+    assert change(pools, kind, key=WEB_KEY).status == 200
+    response = change(
+        pools, kind, 109, key=WEB_KEY, **({"new_vm_id": 110} if kind == "clone" else {})
+    )
+    assert response.status == (200 if kind == "clone" else 403)
+
+
+def test_what_a_pool_key_may_read(start_with_pools):
+    api = start_with_pools(authentication={"metrics": "key"})
+    paths = [f"{path}?vm_id={vm_id}" for path in READS_OF_A_CONTAINER for vm_id in (104, 109)]
+    paths += ["/resource/node/status?node_name=proxmox", "/resource/cluster/status", "/routes"]
+    paths += ["/openapi.json", "/", "/health/check"]
+    assert [path for path in paths if api.get(path, key=WEB_KEY).status != 200] == []
+    assert_error(api.get("/metrics", key=WEB_KEY), 403)
+    queries = ["", "tag=prod", "pool=web", "tag=other", "pool=db"]
+    assert [listed(api, query, WEB_KEY) for query in queries] == [[104], [104], [104], [], 403]
+
+
+def test_the_rules_for_containers_also_apply_to_a_pool_key(start_with_pools):
+    api = start_with_pools(containers={"protected": [104]})
+    assert_error(change(api, "set", key=WEB_KEY), 403, "nothing_done", error=Mentions("protected"))
+
+
+def test_the_clones_of_a_pool_key_join_its_pool_and_no_other(pools):
+    for pool in ("db", "web/blue"):
+        assert_error(change(pools, "clone", key=WEB_KEY, pool=pool), 403, "nothing_done")
+    with pools.host.hold("clone", 109):
+        assert change(pools, "clone", 109, key=WEB_KEY, start=False, headers=ASYNC).status == 202
+        assert change(pools, "set", 105, key=OTHER_KEY, headers=ASYNC).status == 202
+        assert change(pools, "set", 105, key=DB_KEY, headers=ASYNC).status in (403, 404)
+    wait_for_states(pools, ["done", "done"], 105)
+    commands = ["pct clone 109 105 --hostname web --pool web", "pct set 105 --cores 1"]
+    assert (pools.host.changes(), listed(pools, key=WEB_KEY)) == (commands, [104, 105])
+
+
+@table("new_id", {"taken": 107, "reserved": 120, "left in another pool": 121})
+def test_a_pool_key_cannot_name_an_id_that_others_use(pools, new_id):
+    pools.host.add_to_pool("db", 121)
+    with pools.host.hold("set", 106):
+        assert change(pools, "set", 106, headers=ASYNC).status == 202
+        assert change(pools, "clone", 106, new_vm_id=120, key=DB_KEY, headers=ASYNC).status == 202
+        response = change(pools, "clone", new_vm_id=new_id, key=WEB_KEY, headers=ASYNC)
+    assert_error(response, 409, "nothing_done", error=Mentions(new_id))
+    assert operations(pools, 104) == []
+    wait_for_states(pools, ["done"], 120)
+
+
+def test_a_pool_sees_its_own_operations_after_a_deletion_and_a_restart(start, pools):
+    foreign = change(pools, "set", headers=ASYNC).body["operation"]
+    assert change(pools, "destroy", key=WEB_KEY, headers=ONCE).status == 200
+    assert change(pools, "set", 106, key=DB_KEY).status == 200
+    api = restart(start, pools, pool_keys=POOL_KEYS)
+
+    def seen_by(key, query=""):
+        return [row["endpoint"] for row in api.get(f"/operations?{query}", key=key).body["data"]]
+
+    assert seen_by(WEB_KEY) == seen_by(OTHER_KEY, "vm_id=104") == ["/clone/delete"]
+    assert (seen_by(DB_KEY), seen_by(WEB_KEY, f"id={foreign}")) == (["/scale/cores"], [])
+    assert len(seen_by(KEY)) == 3
+    assert_error(api.get("/operations?pool=db", key=WEB_KEY), 400)
+    assert_success(change(api, "destroy", key=WEB_KEY, headers=ONCE), "Deleted VM 104")
+
+
+@table("key, is_quoted", {"another client's": (KEY, False), "its own pool's": (OTHER_KEY, True)})
+@table("vm_id, status", {"the same container": (104, 409), "no room": (110, 503)})
+def test_an_error_quotes_only_the_operations_of_the_keys_pool(
+    start_with_pools, key, is_quoted, vm_id, status
+):
+    api = start_with_pools(constants={"TURN_SECONDS": 0}, proxmox={"max_commands": 1})
+    api.host.add(110)
+    api.host.add_to_pool("web", 110)
+    with api.host.hold("snapshot", 104):
+        assert change(api, "snapshot", key=key, headers=ASYNC).status == 202
+        response = change(api, "snapshot", vm_id, key=WEB_KEY)
+    assert_error(response, status, "nothing_done")
+    assert ("/snapshot/create" in response.body["error"]) == is_quoted
+
+
+@table(
+    "key, leaves, sections",
+    {
+        "the container leaves the pool": (WEB_KEY, True, {"pool_keys": POOL_KEYS}),
+        "the key gets another pool": (WEB_KEY, False, {"pool_keys": {"db": [WEB_KEY]}}),
+        "the key is revoked": (WEB_KEY, False, {}),
+        "the key becomes read-only": (
+            WEB_KEY,
+            False,
+            {"authentication": {"read_only_keys": [WEB_KEY]}},
+        ),
+        "an ordinary key is confined": (READ_KEY, False, {"pool_keys": {"db": [READ_KEY]}}),
+    },
+)
+def test_the_keys_role_is_checked_again_when_a_change_begins(
+    start_with_pools, key, leaves, sections
+):
+    api = start_with_pools(authentication={"api_keys": [READ_KEY]})
+    with api.host.hold("set", 104):
+        assert change(api, "set", headers=ASYNC).status == 202
+        assert change(api, "destroy", key=key, headers=ASYNC).status == 202
+        reload_with(api, **sections)
+        if leaves:
+            api.host.remove_from_pool(104)
+    deletion, _ = wait_for_states(api, ["failed", "done"])
+    assert (deletion["status"], deletion["outcome"], api.host.exists(104)) == (
+        403,
+        "nothing_done",
+        True,
+    )
+
+
+@table(
+    "damage, status, filtered",
+    {
+        "no such pool": (lambda path: path.write_text("pool:db::106::\n"), 403, []),
+        "no file": (lambda path: None, 403, []),
+        "unreadable": (Path.mkdir, 503, 503),
+    },
+)
+def test_a_pool_key_fails_closed_while_other_keys_work(pools, damage, status, filtered):
+    (pools.host.pve / "user.cfg").unlink()
+    damage(pools.host.pve / "user.cfg")
+    assert_error(change(pools, "clone", 109, key=WEB_KEY), status, "nothing_done")
+    assert_error(pools.get("/resource/vm/status?vm_id=104", key=WEB_KEY), status)
+    assert listed(pools, key=WEB_KEY) == status
+    assert get_data(pools, "/resource/vm/status?vm_id=104")["pool"] is None
+    assert (listed(pools), listed(pools, "pool=web")) == ([104, 106, 107, 108, 109], filtered)
+    assert change(pools, "set").status == 200
+
+
+def test_a_status_does_not_wait_for_a_missing_user_cfg(start):
+    api = start(constants={"REPLACE_SECONDS": 600, "FILE_SECONDS": 600})
+    api.host.add(104)
+    (api.host.pve / "user.cfg").unlink()
+    assert get_data(api, "/resource/vm/status?vm_id=104")["pool"] is None
+
+
+def test_a_pool_key_waits_for_a_user_cfg_that_is_being_replaced(start_with_pools):
+    api = start_with_pools(constants={"REPLACE_SECONDS": 9})
+    with being_replaced(api.host.pve / "user.cfg"):
+        request = api.background(listed, api, key=WEB_KEY)
+    assert request.result() == [104]
+
+
+def test_any_key_can_put_a_clone_into_a_pool(pools):
+    response = change(pools, "clone", pool="none")
+    assert_error(response, 404, "nothing_done", error=Mentions("none"))
+    assert_success(change(pools, "clone", pool="web/blue"), CLONED, STARTED_CLONE)
+    assert get_data(pools, "/resource/vm/status?vm_id=105")["pool"] == "web/blue"
+    shown = [row["pool"] for row in get_data(pools, "/resource/vm/list")]
+    assert shown == ["web", "web/blue", "db", None, "web/blue", None]
+
+
+def test_a_pool_that_only_pct_finds_missing_is_not_found(api):
+    api.host.add(104, running=True)
+    write_file(api.host.pve / "user.cfg", "pool:gone::::\n")
+    response = change(api, "clone", pool="gone")
+    assert_error(response, 404, "nothing_done", details=Mentions("pool 'gone'"))
+
+
+def test_a_clone_gets_no_id_that_a_pool_still_lists(pools):
+    pools.host.add_to_pool("web", 100)
+    assert clone_with_any_id(pools, 107) == 101
+
+
+def test_the_list_is_filtered_and_refuses_what_only_looks_like_a_filter(pools):
+    pools.host.add(104, tags="prod;www")
+    everything = [104, 106, 107, 108, 109]
+    expected = {
+        "tag=www": [104],
+        "tag=ww": [],
+        "pool=web%2Fblue": [108],
+        "pool=db&tag=prod&_=1766": [106],
+        "pool=db&tag=www": [],
+        "pool=none": [],
+        **dict.fromkeys(["tag=", "tag", "pool=", "tag=a,b", "tag=www&tag=prod"], 400),
+        **dict.fromkeys(["tags=www", "name=", "status=running", "node=pve", "cores=2"], 400),
+        **dict.fromkeys(["page=1", "snapshot_name=", f"api_key={KEY}"], everything),
+    }
+    assert {query: listed(pools, query) for query in expected} == expected
+    for path in ("/routes?tag=x", "/openapi.json?pool=x", "/resource/cluster/status?name=x"):
+        assert pools.get(path).status == 200
+
+
+def test_pool_keys_are_redacted(pools):
+    assert WEB_KEY not in json.dumps(pools.get(f"/{WEB_KEY}").body)
+    assert change(pools, "snapshot", key=WEB_KEY, description=WEB_KEY).status == 200
+    assert pools.stop() == 0
+    (record,) = pools.host.records.iterdir()
+    assert WEB_KEY not in pools.log() + pools.log("access_log") + record.read_text()
 
 
 # Rate limiting
@@ -5413,7 +5662,8 @@ def test_the_sample_configuration_lists_every_setting_with_its_default():
     ]
     document = module.load_yaml(text)
     assert sorted(document.values) == sorted(declared)
-    defaults = module.Config(authentication=module.AuthenticationConfig(api_key=KEY_A))
+    authentication = module.AuthenticationConfig(api_key=KEY_A)
+    defaults = module.Config(authentication=authentication, roles={KEY_A: module.Role()})
     assert (module.build_config(document, credential=""), document.errors) == (defaults, {})
 
 
@@ -5444,6 +5694,33 @@ def test_the_check_config_option_lists_the_keys(cli, tmp_path):
     result = cli("--check-config", "--config", path)
     lines = [f"{path}: ok", f"key {fingerprint(KEY_A)}", f"key {fingerprint(KEY_B)}, read-only"]
     assert (result.returncode, result.stdout.splitlines(), result.stderr) == (0, lines, "")
+
+
+def test_pool_keys_alone_are_a_complete_configuration(check_config):
+    result = check_config(
+        f"pool_keys:\n  web/blue: [{KEY_A}]\n  v1.2:\n  - {KEY_B}\n  2024: [{KEY_C}]"
+    )
+    pools = {KEY_A: "web/blue", KEY_B: "v1.2", KEY_C: "2024"}
+    lines = ["FILE: ok", *(f"key {fingerprint(key)}, pool {pool}" for key, pool in pools.items())]
+    assert (result.returncode, result.stdout.splitlines(), result.stderr) == (0, lines, "")
+
+
+@table(
+    "lines, fact",
+    {
+        "also an ordinary key": (f"  api_keys: [{KEY_B}]\npool_keys:\n  web: [{KEY_B}]", "role"),
+        "also read-only": (f"  read_only_keys: [{KEY_B}]\npool_keys:\n  web: [{KEY_B}]", "role"),
+        "two pools": (f"pool_keys:\n  db: [{KEY_B}]\n  web: [{KEY_B}]", "role"),
+        "no authentication": (f"  enabled: false\npool_keys:\n  web: [{KEY_B}]", "enabled"),
+        "too short": ("\npool_keys:\n  web: [short]", "16"),
+        "no list": (f"\npool_keys:\n  web: {KEY_B}", "list"),
+        "no pool's name": (f"\npool_keys:\n  'a b': [{KEY_B}]", "name"),
+    },
+)
+def test_a_wrong_pool_key_is_a_configuration_error(check_config, lines, fact):
+    result = check_config(MINIMAL_CONFIG + lines)
+    assert (refused_lines(result), result.stderr) == ([5], Mentions(fact))
+    assert KEY_B not in result.stderr
 
 
 def test_the_help_option(cli):
@@ -6339,6 +6616,24 @@ def test_spaces_and_comments_in_random_section_files_do_not_matter():
         assert module.parse_section_file(text) == sections, text
 
 
+@table(
+    "text, names, by_id",
+    {
+        "empty": ("", set(), {}),
+        "no members": ("pool:web\n", {"web"}, {}),
+        "spaces": (
+            " pool : a/b :104: 105 ,106;x 107:108:\r",
+            {"a/b"},
+            dict.fromkeys([105, 106, 107], "a/b"),
+        ),
+        "the first pool counts": ("pool:a::104::\npool:b::104::", {"a", "b"}, {104: "a"}),
+        "other lines": ("group:a::104:\n#pool:b::105::\nacl:1:/pool/c:106:", set(), {}),
+    },
+)
+def test_the_resource_pools_are_parsed(text, names, by_id):
+    assert module.parse_resource_pools(text) == (names, by_id)
+
+
 @pytest.mark.parametrize(
     "text, size",
     [
@@ -6607,7 +6902,7 @@ def test_a_random_value_that_a_parameter_accepts_is_no_option_and_fits_its_schem
         if isinstance(value, str):
             assert b"\0" not in value.encode()
             is_free_text = rule is module.PARAMETERS["description"]
-            assert is_free_text or re.fullmatch(r"[\w:][\w:./-]*", value, re.ASCII)
+            assert is_free_text or re.fullmatch(r"[\w:.][\w:./-]*", value, re.ASCII)
 
 
 # Pure functions: the outcome rule
@@ -6793,11 +7088,11 @@ class Demo:
     def __init__(self, output_path, requested_port):
         self.output = output_path.read_text
         self.requested_port = requested_port
-        wait_until(lambda: "/metrics" in self.output())
+        wait_until(lambda: "Proxmox commands" in self.output())
         self.address = re.search(r"127\.0\.0\.1:\d+", self.output())[0]
         self.examples = re.findall("(?m)^curl .*", self.output())
-        key = re.search(r"(?m)^KEY=(\S+)$", self.output())[1]
-        self.environment = {"KEY": key, "PATH": str(output_path.parent)}
+        keys = dict(re.findall(r"(?m)^(\w*KEY)=(\S+)$", self.output()))
+        self.environment = {**keys, "PATH": str(output_path.parent)}
 
     def shell(self, line):
         return run(["sh", "-c", line], env=self.environment).stdout
@@ -6857,6 +7152,13 @@ def test_the_demo_prints_its_page_and_the_commands_of_changes(demo):
     demo.run_example("/health/check")  # this runs pct list, which is not a change
     demo.run_example("/scale/cores")
     wait_until(lambda: demo.output().endswith("\n\npct set 104 --cores 1\n"))
+
+
+@needs("curl")
+def test_the_demos_pool_key_reaches_only_its_pool(demo):
+    listed, refused = (json.loads(demo.shell(line)) for line in demo.examples if "$WEB_KEY" in line)
+    assert [row["vm_id"] for row in listed["data"]] == [104]
+    assert refused["error"] == Mentions("pool 'web'", 106)
 
 
 @needs("curl")

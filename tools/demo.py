@@ -46,6 +46,12 @@ curl -sS -H "X-API-Key: $KEY" "{url}/resource/node/status?node_name=proxmox"
 curl -sS -H "X-API-Key: $KEY" {url}/resource/cluster/status
 curl -sS {url}/metrics | grep 104
 
+This key reaches only the resource pool web, which has container 104:
+
+WEB_KEY={web_key}
+curl -sS -H "X-API-Key: $WEB_KEY" {url}/resource/vm/list
+curl -sS -H "X-API-Key: $WEB_KEY" -X DELETE "{url}/clone/delete?vm_id=106"
+
 Proxmox commands run by your requests:
 """
 POST = 'curl -sS -H "X-API-Key: $KEY" -H "Content-Type: application/json" -d'
@@ -129,10 +135,11 @@ def run_demo(directory, port, command):
     host.add(104, running=True, hostname="web-01", tags="web")
     host.add(106, running=True, hostname="db-01", cores=4, memory=8192, tags="db")
     host.add(107, hostname="batch", cores=None, tags="batch")
+    host.add_to_pool("web", 104)
     simulate_load(host, 60)
-    key = secrets.token_hex(16)
+    key, web_key = secrets.token_hex(16), secrets.token_hex(16)
     config_path = host.directory / "api.yaml"
-    config_path.write_text(host.daemon_config(port, key))
+    config_path.write_text(host.daemon_config(port, key, pool_keys={"web": [web_key]}))
 
     environment = {**os.environ, "PATH": str(host.directory / "bin")}
     environment["STATE_DIRECTORY"] = str(host.records)
@@ -141,7 +148,8 @@ def run_demo(directory, port, command):
         wait_until(lambda: daemon.poll() is not None or is_listening(port))
         if daemon.poll() is None:
             url = f"http://127.0.0.1:{port}"
-            print(INTRODUCTION.format(directory=directory, key=key, url=url, post=POST), flush=True)
+            keys = {"key": key, "web_key": web_key}
+            print(INTRODUCTION.format(directory=directory, url=url, post=POST, **keys), flush=True)
         printed = 0
         while daemon.poll() is None:
             simulate_load(host, STEP_SECONDS)

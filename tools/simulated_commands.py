@@ -170,6 +170,20 @@ def write_vmlist(root):
         write_file(f"{root}/pve/.vmlist", f'{{\n"version": {time.time_ns()}{ids}\n}}\n')
 
 
+def update_pool(root, name, added=(), removed=None):
+    """Create a resource pool, change its members or those of all pools, and write user.cfg."""
+    with Lock(root, "pools"):
+        pools = read_record(f"{root}/state/pools")
+        if name:
+            pools.setdefault(name, []).extend(map(str, added))
+        pools = {
+            name: [each for each in ids if each != str(removed)] for name, ids in pools.items()
+        }
+        write_record(f"{root}/state/pools", pools)
+        lines = [f"pool:{name}:a%3A comment:{','.join(ids)}::\n" for name, ids in pools.items()]
+        write_file(f"{root}/pve/user.cfg", "user:root@pam:1:0::::::\n\n" + "".join(lines))
+
+
 def update_ha(root, vm_id, **changes):
     """Change an HA service, and write the files in /etc/pve/ha.
 
@@ -491,6 +505,9 @@ def pct_rollback(options, vm_id, name):
 
 
 def pct_clone(options, vm_id, new_id):
+    pool = options.get("pool")
+    if pool and pool not in read_record(f"{ROOT}/state/pools"):
+        raise CommandError(f"403 Permission check failed (pool '{pool}' does not exist)")
     source = Container(vm_id, 255)
     source.check_lock()
     source.save()  # it locks the source before its checks, which sorts the file
@@ -523,6 +540,8 @@ def pct_clone(options, vm_id, new_id):
         write_file(f"{ROOT}/pve/firewall/{new_id}.fw", firewall)
     source.run_task("clone", lock="disk")
     source.save()
+    if pool:
+        update_pool(ROOT, pool, added=[new_id])
     write_file(path, format_config({"": config}))
     print(f"creating a clone of container {vm_id} with ID {new_id}")
 
@@ -542,6 +561,7 @@ def pct_destroy(options, vm_id):
     set_running(ROOT, vm_id, False)
     container.run_task("destroy", lock="destroyed")
     os.unlink(container.path)
+    update_pool(ROOT, None, removed=vm_id)
     write_vmlist(ROOT)
 
 

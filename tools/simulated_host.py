@@ -13,7 +13,7 @@ The directory contains:
     calls       a log of the commands that were started
     faults/     failures that a test has injected
     holds/      commands that a test is holding
-    state/      thin pools and HA services
+    state/      thin pools, resource pools and HA services
 """
 
 import contextlib
@@ -170,6 +170,7 @@ class Host:
         (self.pve / "datacenter.cfg").write_text("keyboard: de\n")
         if self.nodes:
             (self.pve / "corosync.conf").write_text("totem {\n}\n")
+        commands.update_pool(self.directory, None)
         self.set_members()
         self.set_meminfo()
         commands.write_vmlist(self.directory)
@@ -301,6 +302,13 @@ class Host:
                 state = {"online": 0} if node in offline else online
                 members["nodelist"][node] = {"id": number, **state}
         write_file(self.pve / ".members", json.dumps(members, indent=1))
+
+    def add_to_pool(self, name, *vm_ids):
+        """Create a resource pool if necessary, and give it these members."""
+        commands.update_pool(self.directory, name, added=vm_ids)
+
+    def remove_from_pool(self, vm_id):
+        commands.update_pool(self.directory, None, removed=vm_id)
 
     def set_ha(self, vm_id, states):
         """Put a container under HA: `states` is (requested, current), or one state for both."""
