@@ -103,6 +103,7 @@ MAX_LOG_LINES = 20000  # log lines that wait to be written
 FILE_SECONDS = 5  # for Proxmox's files to be read
 REPLACE_SECONDS = 0.2  # for a file that Proxmox replaces to be there again
 OUTAGE_SECONDS = 30  # for /etc/pve or a node to be back, if a change has begun
+VOLUME_SECONDS = 0.9  # for the usage of a mount point, whose storage may hang
 REPORT_SECONDS = 60  # after which a node's report is too old; one comes every 10 s
 RECORD_SECONDS = 5  # for the record of an operation to be written
 TURN_SECONDS = 60  # for an operation to wait for its turn
@@ -2038,7 +2039,7 @@ def list_containers(tag: str = "", pool: str = "") -> Success[list[ContainerJSON
         for ct in containers_on(managed_nodes())
         if (not tag or tag in ct.conf.tags) and (not pool or pool == pools.get(ct.vm_id))
     ]
-    observations = observe(containers, read_cgroups=False)
+    observations = observe(containers, measure=False)
     rows = [status_of(seen, pools.get(seen.ct.vm_id)) for seen in observations]
     return Success(f"Found {len(rows)} containers", rows)
 
@@ -2086,8 +2087,6 @@ def status_of(observation: Observation, pool: str | None) -> ContainerStatus:
     if runs and ct.node.local and (pid := init_of(ct.vm_id)):
         addresses = addresses_of(pid, conf.network_options("name"), ct.static_addresses())
         uptime = uptime_of(pid)
-    limits = [limit for limit in (conf.cores, conf.cpulimit) if limit]
-    cpus = min(limits) if limits else usage.cpus or cpus_of(ct.node)
     share = usage.cpu_share
     if share and conf.cores and conf.cpulimit and conf.cpulimit < conf.cores:
         share *= conf.cores / conf.cpulimit  # Proxmox reports a share of the cores
@@ -2104,7 +2103,7 @@ def status_of(observation: Observation, pool: str | None) -> ContainerStatus:
         tags=conf.tags,
         pool=pool,
         cores=conf.cores,
-        cpu=in_unit(cpus, 1),
+        cpu=observation.cpu_limit(),
         cpu_usage=in_unit(share, PERCENT),
         memory=conf.memory // MIB,
         memory_used=in_unit(usage.memory_used, MIB),
@@ -2114,6 +2113,15 @@ def status_of(observation: Observation, pool: str | None) -> ContainerStatus:
         pressure=pressure if runs and None not in pressure.values() else None,
         disk=in_unit(conf.size("rootfs") or usage.disk_size or None, GIB),
         disk_used=in_unit(usage.disk_used, GIB) if runs else None,
+        mountpoints=[
+            MountPointUsage(
+                disk=volume.disk,
+                path=volume.path,
+                used=in_unit(volume.used, GIB),
+                available=in_unit(volume.available, GIB),
+            )
+            for volume in observation.volumes
+        ],
         uptime=uptime,
         network_in=usage.network_in,
         network_out=usage.network_out,
@@ -2711,6 +2719,17 @@ class Container:
     def snapshots(self) -> dict[str, Section]:
         return {name: each for name, each in self.sections().items() if name not in ("", PENDING)}
 
+    @cached_property
+    def snapshot_times(self) -> list[int | None]:
+        """When each snapshot was taken. This is much cheaper than `snapshots`."""
+        if "\n[" not in self.text:
+            return []
+        texts = (
+            text for name, text in split_sections(self.text).items() if name not in ("", PENDING)
+        )
+        times = (re.search(r"\nsnaptime:\s*(\S+)", text) for text in texts)
+        return [to_int(found[1]) if found else None for found in times]
+
     def conf_after_restart(self) -> Section:
         """Return its settings with the pending changes applied."""
         sections = split_sections(self.text)
@@ -2961,39 +2980,105 @@ def pid_count(texts: Iterable[str | None]) -> int:
     return next((int(text) for text in texts if text), 0)
 
 
+class Volume(NamedTuple):
+    """A mount point other than a bind mount, and its usage in bytes if that is known."""
+
+    disk: str
+    path: str | None
+    used: int | None = None
+    available: int | None = None
+
+
 class Observation(NamedTuple):
     """A container with its state and usage, to be shown. Changes do not rely on this."""
 
     ct: Container
+    volumes: list[Volume]
     runs: bool | None = None
     usage: Usage = Usage()
     last_backup: float | None = None
 
+    def cpu_limit(self) -> float | None:
+        """Return how many CPUs it may use."""
+        limits = [limit for limit in (self.ct.conf.cores, self.ct.conf.cpulimit) if limit]
+        reported = self.usage.cpus if self.runs else None
+        return in_unit(min(limits) if limits else reported or cpus_of(self.ct.node), 1)
 
-def observe(containers: list[Container], read_cgroups: bool = True) -> list[Observation]:
-    """Add the nodes' last reports, and for this node's containers what the kernel says now."""
+
+def observe(containers: list[Container], measure: bool = True) -> list[Observation]:
+    """Add the nodes' last reports and, if `measure` is set, what this node's kernel says now."""
     last = reports().containers
     now = time.time()
-    traffic = read_traffic() if read_cgroups else {}
+    traffic = read_traffic() if measure else {}
     observations = []
     for ct in containers:
         report = last.get(ct.vm_id)
         if report and not (ct.node.online and abs(now - report.time) < REPORT_SECONDS):
             report = None
+        disks = ct.conf.disks.items()
+        volumes = [
+            Volume(name, disk.path) for name, disk in disks if disk.storage and name != "rootfs"
+        ]
         if not ct.node.local:
-            observations.append(
-                Observation(ct, report.runs, report.usage) if report else Observation(ct)
-            )
+            reported = (report.runs, report.usage) if report else (None, Usage())
+            observations.append(Observation(ct, volumes, *reported))
             continue
         pids = pid_count(map(read_text, pid_count_files(ct.vm_id)))
         runs = pids > 0
         # A report from before its last start or stop is void.
         usage = report.usage if report and report.runs == runs else Usage()
-        if runs and read_cgroups:
+        if runs and measure:
             measured = read_cgroup(ct.vm_id, pids, traffic.get(ct.vm_id))
             usage = Usage._make(old if new is None else new for new, old in zip(measured, usage))
-        observations.append(Observation(ct, runs, usage, last_backup(ct)))
+        observations.append(Observation(ct, volumes, runs, usage, last_backup(ct)))
+    if measure:
+        measure_volumes([seen for seen in observations if seen.runs and seen.ct.node.local])
     return observations
+
+
+volume_threads = ThreadPoolExecutor(10000, "volumes")  # it starts one only if none is idle
+measuring_lock = threading.Lock()
+# The unfinished measurement of each volume, by its container's init, and that one's deadline.
+measuring: dict[tuple[int, Volume], tuple[Future[Volume], float]] = {}
+
+
+def measure_volumes(observations: list[Observation]) -> None:
+    """Fill in the usage of volumes. Each that hangs keeps one thread, and is waited for once."""
+    jobs = []
+    for seen in observations:
+        if seen.volumes and (pid := init_of(seen.ct.vm_id)):
+            for index, volume in enumerate(seen.volumes):
+                with measuring_lock, suppress(RuntimeError):  # the host's thread limit is reached
+                    if (pid, volume) not in measuring:
+                        job = volume_threads.submit(measure_volume, pid, volume)
+                        measuring[pid, volume] = job, time.monotonic() + VOLUME_SECONDS
+                    jobs.append((seen.volumes, index, *measuring[pid, volume]))
+    for volumes, index, job, deadline in jobs:
+        with suppress(FutureTimeout, OSError):
+            volumes[index] = job.result(max(0, deadline - time.monotonic()))
+
+
+def measure_volume(pid: int, volume: Volume) -> Volume:
+    """Add the usage of what is mounted at a volume's path in the container with this init.
+
+    The container controls the path. A symbolic link could lead to the host, so none is followed.
+    """
+    fds: list[int] = []
+    try:
+        fds.append(os.open(f"/proc/{pid}/root", os.O_PATH))
+        for name in filter(None, (volume.path or "").split("/")):
+            fds.append(os.open(name, os.O_PATH | os.O_DIRECTORY | os.O_NOFOLLOW, dir_fd=fds[-1]))
+        mounts = {counter(read_text(f"/proc/self/fdinfo/{fd}"), "mnt_id:") for fd in fds[-2:]}
+        if len(mounts) < 2:  # it is on the same mount as its parent directory
+            return volume
+        stat = os.statvfs(fds[-1])
+        used = (stat.f_blocks - stat.f_bfree) * stat.f_frsize
+        return volume._replace(used=used, available=stat.f_bavail * stat.f_frsize)
+    finally:
+        for fd in fds:
+            os.close(fd)
+        with measuring_lock:
+            measuring.pop((pid, volume), None)
 
 
 class Traffic(NamedTuple):
@@ -3221,15 +3306,24 @@ CONTAINER_METRICS: list[tuple[str, str, Callable[[Observation], float | None]]] 
         "1 if the container is running, 0 if it is stopped.",
         lambda seen: None if seen.ct.conf.flag("template") else int(bool(seen.runs)),
     ),
+    ("onboot", "1 if it starts with its node.", lambda seen: int(seen.ct.conf.flag("onboot"))),
     ("cpu_cores", "Allocated CPU cores.", lambda seen: seen.ct.conf.cores),
+    ("cpu_limit_cores", "CPUs that it may use, with cpulimit.", Observation.cpu_limit),
     ("memory_mb", "Memory limit in MB.", lambda seen: seen.ct.conf.memory // MIB),
     ("memory_limit_bytes", "Memory limit.", lambda seen: seen.ct.conf.memory),
+    ("swap_limit_bytes", "Swap limit.", lambda seen: seen.ct.conf.swap),
     (
         "disk_size_bytes",
         "Size of the root disk.",
         lambda seen: seen.ct.conf.size("rootfs") or seen.usage.disk_size,
     ),
     ("last_backup_timestamp_seconds", "End of the last backup.", lambda seen: seen.last_backup),
+    ("snapshots", "Number of snapshots.", lambda seen: len(seen.ct.snapshot_times)),
+    (
+        "oldest_snapshot_timestamp_seconds",
+        "Time of the oldest snapshot.",
+        lambda seen: min(filter(None, seen.ct.snapshot_times), default=None),
+    ),
 ]
 # The same for what only a running container has.
 USAGE_METRICS: list[tuple[str, str, Callable[[Usage], float | None]]] = [
@@ -3366,7 +3460,7 @@ def render_container_metrics(observations: list[Observation]) -> str:
         format_family("container_locked", "1 while the container is locked.", locks),
     ]
 
-    def add_family(name: str, help_text: str, values: list[tuple[str, float | None]]) -> None:
+    def add_family(name: str, help_text: str, values: Sequence[tuple[str, float | None]]) -> None:
         samples = [f"{labels} {value}" for labels, value in values if value is not None]
         families.append(format_family(f"container_{name}", help_text, samples))
 
@@ -3376,6 +3470,15 @@ def render_container_metrics(observations: list[Observation]) -> str:
         add_family(name, help_text, [(labels, value_of(seen)) for labels, seen in every])
     for name, help_text, usage_of in USAGE_METRICS:
         add_family(name, help_text, [(labels, usage_of(usage)) for labels, usage in running])
+    volumes = [
+        (format_labels(container_id=seen.ct.vm_id, disk=volume.disk, path=volume.path), volume)
+        for seen in observations
+        for volume in seen.volumes
+    ]
+    used = [(labels, volume.used) for labels, volume in volumes]
+    available = [(labels, volume.available) for labels, volume in volumes]
+    add_family("mountpoint_usage_bytes", "Usage of a mount point.", used)
+    add_family("mountpoint_available_bytes", "Space left in a mount point.", available)
     return "".join(families)
 
 
@@ -3958,6 +4061,13 @@ class Pressure(TypedDict):
     io: Optional[Percent]
 
 
+class MountPointUsage(TypedDict):
+    disk: str
+    path: Optional[str]
+    used: Optional[Gigabytes]
+    available: Optional[Gigabytes]
+
+
 class ContainerStatus(TypedDict):
     vm_id: int
     lxc_id: int
@@ -3980,6 +4090,7 @@ class ContainerStatus(TypedDict):
     pressure: Optional[Pressure]
     disk: Optional[Gigabytes]
     disk_used: Optional[Gigabytes]
+    mountpoints: list[MountPointUsage]
     uptime: Optional[Seconds]
     network_in: Optional[Bytes]
     network_out: Optional[Bytes]

@@ -323,6 +323,7 @@ LIMITS = {
     "FILE_SECONDS": 5,
     "REPLACE_SECONDS": 0.2,
     "OUTAGE_SECONDS": 30,
+    "VOLUME_SECONDS": 0.9,
     "TURN_SECONDS": 60,
     "RECORD_SECONDS": 5,
     "QUEUE_SECONDS": 3600,
@@ -1575,6 +1576,7 @@ STOPPED_STATUS = {
     "pressure": None,
     "disk": 8,
     "disk_used": None,
+    "mountpoints": [],
     "uptime": 0,
     "network_in": 0,
     "network_out": 0,
@@ -5065,12 +5067,16 @@ def test_the_daemon_can_be_confined_to_its_own_node(start):
 
 
 def test_the_metrics_of_a_running_container(api):
-    api.host.add(104, running=True, hostname='a"b', cores=3)
+    api.host.add(104, running=True, hostname='a"b', cores=3, cpulimit=0.5, onboot=1)
     api.host.report_container(104, **REPORT)
     assert samples_of(api, "container_") == {
         'container_info{container_id="104",name="a\\"b"}': 1,
         'container_up{container_id="104"}': 1,
+        'container_onboot{container_id="104"}': 1,
         'container_cpu_cores{container_id="104"}': 3,
+        'container_cpu_limit_cores{container_id="104"}': 0.5,
+        'container_swap_limit_bytes{container_id="104"}': 536870912,
+        'container_snapshots{container_id="104"}': 0,
         'container_cpu_seconds_total{container_id="104"}': 31.815106,
         'container_memory_mb{container_id="104"}': 2048,
         'container_memory_limit_bytes{container_id="104"}': 2147483648,
@@ -5109,15 +5115,32 @@ def test_the_metrics_of_a_stopped_container_and_a_template(api):
         'container_info{container_id="104",name="ct104"}': 1,
         'container_up{container_id="104"}': 0,
         'container_locked{container_id="104",lock="backup"}': 1,
+        'container_onboot{container_id="104"}': 0,
+        'container_cpu_limit_cores{container_id="104"}': os.cpu_count(),
+        'container_swap_limit_bytes{container_id="104"}': 536870912,
+        'container_snapshots{container_id="104"}': 0,
         'container_memory_mb{container_id="104"}': 2048,
         'container_memory_limit_bytes{container_id="104"}': 2147483648,
         'container_disk_size_bytes{container_id="104"}': 8589934592,
         'container_info{container_id="105",name="ct105"}': 1,
+        'container_onboot{container_id="105"}': 0,
         'container_cpu_cores{container_id="105"}': 2,
+        'container_cpu_limit_cores{container_id="105"}': 2,
+        'container_swap_limit_bytes{container_id="105"}': 536870912,
+        'container_snapshots{container_id="105"}': 0,
         'container_memory_mb{container_id="105"}': 2048,
         'container_memory_limit_bytes{container_id="105"}': 2147483648,
         'container_disk_size_bytes{container_id="105"}': 8589934592,
     }
+
+
+def test_the_metrics_of_snapshots(api):
+    api.host.add(104)
+    api.host.append_to_config(104, "", "[pve:pending]", "cores: 6", "", "[half]", "#snaptime: 5")
+    api.host.append_to_config(104, "", "[a]", "snaptime: 1790000000", "", "[b]", "snaptime: 17000")
+    samples = metrics(api)
+    assert samples['container_snapshots{container_id="104"}'] == 3
+    assert samples['container_oldest_snapshot_timestamp_seconds{container_id="104"}'] == 17000
 
 
 @table(
@@ -6211,6 +6234,114 @@ def test_with_tls_other_plain_http_requests_are_sent_to_https(start, network, ce
     assert api.host.calls() == []
 
 
+# The usage of mount points, in a mount namespace
+
+
+@pytest.fixture
+def run_container(mount_namespaces, tmp_path):
+    """Start an init whose root is prepared by a shell script, and give it to a container.
+
+    In the script, `volume PATH` mounts a file system of 64 MB with 16 MB in use.
+    """
+    prelude = """
+        volume() {
+            mkdir -p "$1" && mount -t tmpfs -o size=64m none "$1"
+            head -c 16777216 /dev/zero >"$1/file"
+        }
+    """
+    init = "import os, sys; os.chroot('.'); print(flush=True); sys.stdin.read()"
+
+    def run_init(host, script, vm_id=104, **settings):
+        (root := tmp_path / f"root-{vm_id}").mkdir()
+        script = f'set -e; {prelude}\n{script}\nexec "$@"'
+        command = ["unshare", "-rmpf", "sh", "-c", script, "sh", PYTHON, "-ISc", init]
+        pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
+        parent = stack.enter_context(subprocess.Popen(command, cwd=root, **pipes))
+        assert parent.stdout.readline()
+        host.add(vm_id, running=True, **settings)
+        procs = host.cgroup(vm_id) / "ns/init.scope/cgroup.procs"
+        procs.write_text(f"{children_of(parent.pid)[0]}\n")
+
+    with contextlib.ExitStack() as stack:
+        yield run_init
+
+
+def volume_at(path):
+    return f"local-lvm:vm-104-disk-1,mp={path},size=1G"
+
+
+def mount_points(api, vm_id=104):
+    return get_data(api, f"/resource/vm/status?vm_id={vm_id}")["mountpoints"]
+
+
+def test_the_usage_of_volumes_is_in_the_status_and_the_metrics(start, run_container):
+    api = start(constants={"VOLUME_SECONDS": 60})
+    script = """volume data; volume shared; volume 'srv/my "db"'; rm srv/*/file"""
+    disks = {
+        "mp0": volume_at("/data"),
+        "mp1": "/nas,mp=/shared",
+        "mp10": volume_at('/srv/my "db"/'),
+    }
+    run_container(api.host, script, **disks)
+    rows = [
+        {"disk": "mp0", "path": "/data", "used": 0.02, "available": 0.05},
+        {"disk": "mp10", "path": '/srv/my "db"/', "used": 0, "available": 0.06},
+    ]
+    assert mount_points(api) == rows
+    unknown = [{**row, "used": None, "available": None} for row in rows]
+    assert get_data(api, "/resource/vm/list")[0]["mountpoints"] == unknown
+    data = '{container_id="104",disk="mp0",path="/data"}'
+    db = '{container_id="104",disk="mp10",path="/srv/my \\"db\\"/"}'
+    assert samples_of(api, "container_mountpoint_") == {
+        f"container_mountpoint_usage_bytes{data}": 16 * MIB,
+        f"container_mountpoint_usage_bytes{db}": 0,
+        f"container_mountpoint_available_bytes{data}": 48 * MIB,
+        f"container_mountpoint_available_bytes{db}": 64 * MIB,
+    }
+    assert api.host.calls() == []
+
+
+@table("node, running", {"stopped": ("pve1", False), "on another node": ("pve2", True)})
+def test_a_volume_that_cannot_be_measured_has_no_figures(cluster, run_container, node, running):
+    run_container(cluster.host, "volume data", node=node, mp0=volume_at("/data"))
+    cluster.host.report_container(104)
+    cluster.host.set_running(104, running)
+    assert mount_points(cluster) == [
+        {"disk": "mp0", "path": "/data", "used": None, "available": None}
+    ]
+
+
+def test_a_misleading_path_never_gives_the_figures_of_another_file_system(start, run_container):
+    api = start(constants={"VOLUME_SECONDS": 60})
+    script = """
+        volume data; volume srv/db; mkdir unmounted data/inside
+        ln -s /proc to_host; ln -s / host; ln -s data to_data; ln -s srv via; ln -s loop loop
+    """
+    paths = ["/data", "/unmounted", "/data/inside", "/data/file", "/gone", "/to_host", "/host/proc"]
+    paths += ["/to_data", "/via/db", "/loop", "/"]
+    run_container(api.host, script, **{f"mp{n}": volume_at(path) for n, path in enumerate(paths)})
+    for _ in range(20):
+        assert [row["path"] for row in mount_points(api) if row["used"] is not None] == ["/data"]
+    wait_until(lambda: metrics(api)["process_open_fds"] < 15)
+
+
+@pytest.mark.skipif(not os.access("/dev/fuse", os.R_OK | os.W_OK), reason="needs /dev/fuse")
+def test_a_storage_that_hangs_costs_one_thread_and_no_other_figures(api, run_container):
+    """Nobody answers the requests of this FUSE mount."""
+    options = "fd=7,rootmode=40000,user_id=0,group_id=0"
+    script = f"volume data; mkdir nas; exec 7<>/dev/fuse; mount -i -t fuse -o {options} none nas"
+    if run(
+        ["unshare", "-rm", "sh", "-c", f"mount -i -t fuse -o {options} none /tmp 7<>/dev/fuse"]
+    ).returncode:
+        pytest.skip("needs FUSE in a user namespace")
+    run_container(api.host, script, mp0=volume_at("/nas"), mp1=volume_at("/data"))
+    run_container(api.host, "volume data", vm_id=105, mp0=volume_at("/data"))
+    wait_until(lambda: len(samples_of(api, "container_mountpoint_usage_bytes")) == 2)
+    for _ in range(60):
+        assert mount_points(api)[0]["used"] is None
+    assert len(os.listdir(f"/proc/{api.process.pid}/task")) < 40
+
+
 # The API's description of itself, and the README
 
 READ_ONLY_HEADING = "From here on, nothing acts"
@@ -6255,6 +6386,52 @@ def test_the_read_only_part_opens_only_a_log_for_writing():
         if isinstance(node, ast.Call) and ast.unparse(node.func) in ("open", "os.open")
     ]
     assert sorted(modes) == ["'ab'", "'rb'", "'rb'", "os.O_RDONLY | os.O_CLOEXEC"]
+
+
+# What is wrong with a container, as the values of its series that differ from a healthy one's.
+HEALTHY = {
+    "up": "1+0",
+    "onboot": "1+0",
+    "cpu_limit_cores": "0.5+0",
+    "cpu_seconds_total": "0+26",  # each minute
+    "oldest_snapshot_timestamp_seconds": f"-{29 * 86400}+0",
+    "last_backup_timestamp_seconds": "0+0",
+    'mountpoint_usage_bytes{disk="mp0"}': "84+0",
+    'mountpoint_available_bytes{disk="mp0"}': "16+0",
+}
+TROUBLES = {
+    "healthy": ({}, None),
+    "spare": ({"up": "0+0", "onboot": "0+0"}, None),
+    "down": ({"up": "0+0"}, "LxcContainerDown"),
+    "busy": ({"cpu_seconds_total": "0+28"}, "LxcContainerAtCpuLimit"),
+    "old": ({"oldest_snapshot_timestamp_seconds": f"-{31 * 86400}+0"}, "LxcSnapshotForgotten"),
+    "full": ({'mountpoint_available_bytes{disk="mp0"}': "14+0"}, "LxcMountPointFull"),
+}
+
+
+@needs("promtool")
+def test_the_readmes_alerts_name_the_containers_that_are_in_trouble(tmp_path):
+    (rules,) = re.findall(r"(?ms)^```yaml\n(groups:.*?)^```", (HERE / "README.md").read_text())
+    (tmp_path / "rules.yml").write_text(rules)
+    series, firing = [], []
+    for vm_id, (name, (trouble, alert)) in enumerate(TROUBLES.items(), 100):
+        for metric, values in {**HEALTHY, **trouble, f'info{{name="{name}"}}': "1+0"}.items():
+            metric, _, more = metric.rstrip("}").partition("{")
+            labels = f'instance="pve:5000",container_id="{vm_id}",{more}'
+            series += [
+                {
+                    "series": f"lxc_autoscale_container_{metric}{{{labels}}}",
+                    "values": f"{values}x130",
+                }
+            ]
+        if alert:
+            firing.append({"labels": f'{{alertname="{alert}",name="{name}"}}', "value": 1})
+    query = 'group by (alertname, name) (ALERTS{alertstate="firing"})'
+    checks = [{"expr": query, "eval_time": "2h", "exp_samples": firing}]
+    test = {"interval": "1m", "input_series": series, "promql_expr_test": checks}
+    (tmp_path / "test.yml").write_text(json.dumps({"rule_files": ["rules.yml"], "tests": [test]}))
+    result = run(["promtool", "test", "rules", "test.yml"], cwd=tmp_path)
+    assert result.returncode == 0, result.stdout + result.stderr
 
 
 def test_routes_and_openapi_list_the_same_endpoints(api, openapi):
