@@ -56,13 +56,6 @@ restore_previous_version() {
     echo "The previous version was restored and started." >&2
 }
 
-# What earlier versions left in places that are no longer used.
-remove_leftovers() {
-    rm -rf "$DESTDIR/run/$NAME" "$DESTDIR/var/lib/$NAME.old"
-    rm -f "$DESTDIR/usr/local/bin/__pycache__/$NAME".*.pyc
-    rmdir "$DESTDIR/usr/local/bin/__pycache__" 2>/dev/null || true
-}
-
 case "$#$*" in
 0 | 1--tls | 1--uninstall | 1--purge) ;;
 1--help | 1-h) exec sed -n '2,/^$/s/^# \{0,1\}//p' "$0" ;;
@@ -87,7 +80,6 @@ if [ "${1:-}" = --uninstall ] || [ "${1:-}" = --purge ]; then
         "$SYSTEMCTL" reset-failed "$NAME.service" 2>/dev/null || true # a stop during a change fails
     fi
     rm -f "$MODULE" "$MODULE.old" "$MODULE.tmp" "$UNIT.old" "$UNIT.tmp" "$LOGROTATE"
-    remove_leftovers
     ! grep -qs '[1-9]' "$DESTDIR/sys/fs/cgroup/system.slice/$NAME.service/cgroup.procs" ||
         echo "A change is still running. It will finish, and its result will be in the log."
     [ "$1" = --purge ] ||
@@ -142,7 +134,6 @@ for file in "$MODULE" "$UNIT"; do
 done
 trap 'rm -r "$TMP"; restore_previous_version' EXIT
 
-remove_leftovers
 put 755 "$MODULE" <"$SOURCE/$NAME.py"
 put 644 "$UNIT" <"$SOURCE/$NAME.service"
 exists "$LOGROTATE" || put 644 "$LOGROTATE" <<END

@@ -1105,6 +1105,12 @@ def test_the_address_of_a_clone_that_is_still_starting_is_in_use(api, address, d
     assert (api.host.is_running(105), api.host.is_running(107)) == (True, data["started"])
 
 
+def test_a_clone_with_dhcp_reads_no_other_configuration(api):
+    api.host.add_many([104, 106])
+    make_hang(api.host.config_path(106))
+    assert_success(change(api, "clone"), CLONED, STARTED_CLONE)
+
+
 def test_an_address_of_an_interface_above_9_is_in_use(api):
     api.host.add(104)
     api.host.add(106, running=True, net10=static_net("192.0.2.21"))
@@ -4808,6 +4814,14 @@ def test_the_status_of_a_remote_container_comes_from_its_report(cluster, node, r
     assert cluster.host.calls() == []
 
 
+def test_the_report_of_one_container_is_found_among_similar_ones(cluster):
+    cluster.host.add_many([104, 1040, 1104], node="pve2")
+    for vm_id in (1104, 104, 1040):
+        cluster.host.report_container(vm_id, uptime=vm_id)
+    assert get_data(cluster, "/resource/vm/status?vm_id=104")["uptime"] == 104
+    assert [row["uptime"] for row in get_data(cluster, "/resource/vm/list")] == [104, 1040, 1104]
+
+
 def test_cpu_usage_is_relative_to_a_lower_cpulimit(cluster):
     cluster.host.add(104, node="pve2", cores=2, cpulimit=1)
     cluster.host.report_container(104, cpus=2, cpu=0.25)
@@ -7471,11 +7485,11 @@ class Installer:
         (self.root / path).write_text(text)
 
     def files(self):
-        """Return the text of each installed file, except for bytecode and credentials."""
+        """Return the text of each installed file, except for credentials."""
         return {
             str(path.relative_to(self.root)): path.read_text()
             for path in self.root.rglob("*")
-            if path.is_file() and not {"__pycache__", "credentials"} & set(path.parts)
+            if path.is_file() and "credentials" not in path.parts
         }
 
     def systemctl_calls(self):
@@ -7536,21 +7550,17 @@ def test_neither_the_installer_nor_its_example_uses_a_proxy(installer):
 
 
 @needs("curl")
-def test_an_upgrade_keeps_the_configuration_and_removes_obsolete_files(installer):
+def test_an_upgrade_keeps_the_configuration(installer):
     installer.succeed()
     config = installer.files()[CONFIG_FILE].replace('host: "127.0.0.1"', 'host: "0.0.0.0"')
     installer.write(CONFIG_FILE, re.sub("api_key: .*", f"api_key: '{OTHER_KEY}'  # mine", config))
     installer.write(LOGROTATE, installer.files()[LOGROTATE].replace("rotate 8", "rotate 52"))
     before = installer.files()
-    bytecode = f"usr/local/bin/__pycache__/{NAME}.cpython-399.pyc"
-    installer.write(bytecode, "")
-    installer.write(f"run/{NAME}/socket", "")
     installer.release_new_version()
 
     output = installer.succeed()
 
     assert installer.files() == {**before, PROGRAM: before[PROGRAM] + "# newer\n"}
-    assert not (installer.root / bytecode).exists()
     assert output == Mentions("TLS", "tls_certificate"), "the port is open without TLS"
     assert installer.try_examples(output) == ["success"]
 
