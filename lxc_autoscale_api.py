@@ -16,8 +16,8 @@ that starts a process, changes a container or writes a file other than a log is 
     execute          the only place that starts a process
 
 Below it are the read endpoints, Proxmox's files, metrics, authentication, validation, OpenAPI,
-HTTP, the configuration and the logs. Only `dispatch` leads back up, after a request has passed the
-rate limit, authentication and validation.
+HTTP, the configuration and the logs. Authentication (with `confine`) and validation keep the upper
+part safe: a request reaches it only through `dispatch`, after it has passed both.
 
 Facts about Proxmox VE come from its sources (PVE::API2::LXC and the like are Perl modules there),
 and from runs of the real pct.
@@ -206,7 +206,7 @@ UNKNOWN: Final = "unknown"  # it may have been done, or may still go on
 # new parameter a rule in PARAMETERS, and declare each new command as a Command.
 
 
-def check_change(vm_id: int, cores: int = 0, memory: int = 0, swap: int = 0, **_: object) -> None:
+def check_change(vm_id: int) -> None:
     """Refuse a change that the `containers` section of the configuration forbids."""
     rules = config.containers
     if vm_id in rules.protected:
@@ -215,51 +215,63 @@ def check_change(vm_id: int, cores: int = 0, memory: int = 0, swap: int = 0, **_
         raise ApiError(403, f"VM {vm_id} may only be cloned (containers.clone_only)")
     if rules.allowed and vm_id not in rules.allowed:
         raise ApiError(403, f"VM {vm_id} may not be changed: it is not in containers.allowed")
-    if cores > rules.max_cores:
-        raise ApiError(400, f"Invalid cores: at most {rules.max_cores} (containers.max_cores)")
-    if max(memory, swap) > rules.max_memory_mb:
-        name = "memory" if memory > rules.max_memory_mb else "swap"
-        limit = f"at most {rules.max_memory_mb} (containers.max_memory_mb)"
-        raise ApiError(400, f"Invalid {name}: {limit}")
+
+
+# What a pool key may reach: the member of its pool that `vm_id` names, and nothing without that
+# parameter; what the endpoint selects by its argument `pool`; or all that the endpoint shows.
+PoolAccess = Literal["member", "selection", "all"]
+Resource = Literal["cpu", "ram", "storage"]
 
 
 class Endpoint(NamedTuple):
-    method: str
+    method: Literal["GET", "POST", "DELETE"]
     path: str
     call: Callable[..., Any]
     parameters: dict[str, bool]  # names, and whether each is required
     summary: str
+    for_pool_keys: PoolAccess
     # The rest is for endpoints that change a container.
     success: str  # the message of a success; it may name required parameters
-    check: Callable[..., None] = check_change  # called on arrival, and again when its turn comes
-    scales: str = ""  # the resource that it scales, for /metrics; it gets the short timeout
-    is_heavy: bool = False  # heavy changes share three quarters of proxmox.max_commands
-    needs_quorum: bool = True
-    # What a pool key may reach: the member of its pool that `vm_id` names, and nothing without
-    # that parameter; what the endpoint selects by its argument `pool`; or everything.
-    for_pool_keys: Literal["member", "selection", "all"] = "member"
+    check: Callable[[JSON], None]  # called on arrival, and again when its turn comes
+    scales: Resource | None  # for /metrics; scaling gets the short timeout
+    is_heavy: bool  # heavy changes share three quarters of proxmox.max_commands
+    needs_quorum: bool
 
 
 ENDPOINTS: dict[str, Endpoint] = {}
 
 
 def endpoint(
-    method: Literal["GET", "POST", "DELETE"], path: str, success: str = "", **options: Any
+    method: Literal["GET", "POST", "DELETE"],
+    path: str,
+    success: str = "",
+    for_pool_keys: PoolAccess = "member",
+    check: Callable[..., None] = check_change,
+    scales: Resource | None = None,
+    is_heavy: bool = False,
+    needs_quorum: bool = True,
 ) -> Callable[[T], T]:
     """Register a function for a path. Its parameters are the request's, its docstring is shown."""
 
     def register(function: Any) -> Any:
-        known = inspect.signature(function).parameters.items()
         names = {
             name: value.default is value.empty
-            for name, value in known
+            for name, value in inspect.signature(function).parameters.items()
             if name != "change" and value.kind != value.KEYWORD_ONLY  # these are not the client's
         }
-        # A wrong placeholder must fail now, and not after a container has been changed.
+        # A wrong name must fail now, and not after a container has been changed.
         # new_vm_id is optional, but by then the daemon has chosen one.
         success.format(**{name: 0 for name in names if names[name] or name == "new_vm_id"})
+        checked = set(inspect.signature(check).parameters)
+        if method != "GET" and checked - names.keys():
+            raise TypeError(f"{path} lacks parameters of its check: {checked - names.keys()}")
+
+        def run_check(parameters: JSON) -> None:
+            check(**{name: parameters[name] for name in checked & parameters.keys()})
+
         summary = function.__doc__.partition("\n")[0]
-        new = Endpoint(method, path, function, names, summary, success, **options)
+        for_changes = success, run_check, scales, is_heavy, needs_quorum
+        new = Endpoint(method, path, function, names, summary, for_pool_keys, *for_changes)
         ENDPOINTS[path] = new
         ENDPOINTS[path.replace("/resource/vm/", "/resource/lxc/")] = new
         return function
@@ -267,7 +279,19 @@ def endpoint(
     return register
 
 
-@endpoint("POST", "/scale/cores", "CPU cores set to {cores} for VM {vm_id}", scales="cpu")
+def check_cores(vm_id: int, cores: int) -> None:
+    check_change(vm_id)
+    if cores > (limit := config.containers.max_cores):
+        raise ApiError(400, f"Invalid cores: at most {limit} (containers.max_cores)")
+
+
+@endpoint(
+    "POST",
+    "/scale/cores",
+    "CPU cores set to {cores} for VM {vm_id}",
+    check=check_cores,
+    scales="cpu",
+)
 def set_cores(change: Change, vm_id: int, cores: int) -> None:
     """Set a container's number of CPU cores."""
     cpulimit, node_cpus = change.ct.conf.cpulimit, cpus_of(change.node)
@@ -279,7 +303,20 @@ def set_cores(change: Change, vm_id: int, cores: int) -> None:
     warn_of_raw_lines(change, "cpuset.cpus")
 
 
-@endpoint("POST", "/scale/ram", "Memory set to {memory} MB for VM {vm_id}", scales="ram")
+def check_memory(vm_id: int, memory: int, swap: int = 0) -> None:
+    check_change(vm_id)
+    for name, size in ("memory", memory), ("swap", swap):
+        if size > (limit := config.containers.max_memory_mb):
+            raise ApiError(400, f"Invalid {name}: at most {limit} (containers.max_memory_mb)")
+
+
+@endpoint(
+    "POST",
+    "/scale/ram",
+    "Memory set to {memory} MB for VM {vm_id}",
+    check=check_memory,
+    scales="ram",
+)
 def set_memory(change: Change, vm_id: int, memory: int, swap: int | None = None) -> None:
     """Set a container's memory limit and optionally its swap, in MB."""
     refuse_to_kill(change.ct, memory * MIB, None if swap is None else swap * MIB)
@@ -438,9 +475,7 @@ def delete_snapshot(change: Change, vm_id: int, snapshot_name: str) -> None:
     change.pct(DELSNAPSHOT, snapshot_name)
 
 
-def check_clone(
-    vm_id: int, new_vm_id: int = 0, ip: str = "dhcp", gateway: str = "", **_: object
-) -> None:
+def check_clone(vm_id: int, new_vm_id: int = 0, ip: str = "dhcp", gateway: str = "") -> None:
     if new_vm_id == vm_id:
         raise ApiError(400, "Invalid new_vm_id: must differ from vm_id")
     if gateway and (ip == "dhcp" or (":" in ip) != (":" in gateway)):
@@ -1068,7 +1103,7 @@ class Operation:
 
 def admit(operation: Operation) -> None:
     """Check a new operation, and note its container: another may get the id while it waits."""
-    operation.route.check(**operation.parameters)
+    operation.route.check(operation.parameters)
     confine(operation.key, operation.route, operation.parameters, list(operations.unfinished))
     with suppress(NoSuchContainer):  # that is reported when its turn has come
         operation.macs = find(operation.vm_id).mac_addresses()
@@ -1078,7 +1113,7 @@ def carry_out(operation: Operation) -> Result:
     """Check that an operation whose turn has come may still be done, and change the container."""
     route, vm_id = operation.route, operation.vm_id
     try:
-        route.check(**operation.parameters)  # the configuration may have been reloaded
+        route.check(operation.parameters)  # the configuration may have been reloaded
         confined = confine(operation.key, route, operation.parameters)
         node = find(vm_id).node
         if not cluster().is_quorate and (route.needs_quorum or ha_state(vm_id)):
@@ -2665,7 +2700,7 @@ class Guest(NamedTuple):
 class HAState(NamedTuple):
     """What Proxmox HA is doing with a container."""
 
-    wanted: str  # started or stopped
+    wanted: Literal["started", "stopped"]
     state: str  # of the service in HA's manager
     has_request: bool  # a request, such as one to stop it, waits for the manager's next round
     has_started: bool  # a start has worked; the state is `started` before the first attempt
@@ -3493,7 +3528,7 @@ FAILURE_REASONS = {
 }
 
 
-def count_scaling(resource: str, vm_id: int, status: int, is_known: bool) -> None:
+def count_scaling(resource: Resource, vm_id: int, status: int, is_known: bool) -> None:
     """Count a request to scale cpu, ram or storage by the status of its response. Never wait."""
 
     def count(container: str) -> None:
@@ -4701,7 +4736,7 @@ class AuthenticationConfig:
     api_key: str = setting("", API_KEY)
     api_keys: tuple[str, ...] = setting((), API_KEY)
     read_only_keys: tuple[str, ...] = setting((), API_KEY)
-    metrics: str = setting("open", one_of("open", "key"))
+    metrics: Literal["open", "key"] = setting("open", one_of("open", "key"))
 
 
 @dataclass(frozen=True)
@@ -4713,7 +4748,9 @@ class RateLimitingConfig:
 
 @dataclass(frozen=True)
 class LoggingConfig:
-    log_level: str = setting("INFO", one_of("DEBUG", "INFO", "WARNING", "ERROR", "CRITICAL"))
+    log_level: Literal["DEBUG", "INFO", "WARNING", "ERROR", "CRITICAL"] = setting(
+        "INFO", one_of("DEBUG", "INFO", "WARNING", "ERROR", "CRITICAL")
+    )
     log_file: str = setting("/var/log/autoscaleapi.log", PATH)
     access_log: str = setting("/var/log/autoscaleapi_access.log", PATH)
     error_log: str = setting("/var/log/autoscaleapi_error.log", PATH)
@@ -4732,7 +4769,7 @@ class ContainersConfig:
 class ProxmoxConfig:
     pve_dir: str = setting("/etc/pve", PATH)
     cgroup_dir: str = setting("/sys/fs/cgroup", PATH)
-    cluster: str = setting("auto", one_of("auto", "off"))
+    cluster: Literal["auto", "off"] = setting("auto", one_of("auto", "off"))
     max_commands: int = setting(0, integer(0, 1000))
     read_timeout_seconds: int = setting(15, SECONDS)
     change_timeout_seconds: int = setting(60, SECONDS)
@@ -5280,6 +5317,11 @@ def main() -> int:
         return 0
     return query_health() if arguments.health else serve(arguments.config)
 
+
+if without_rule := {name for each in ENDPOINTS.values() for name in each.parameters} - {
+    *PARAMETERS
+}:
+    raise TypeError(f"PARAMETERS has no rule for {without_rule}")
 
 if __name__ == "__main__":
     sys.exit(main())

@@ -659,6 +659,32 @@ def test_a_wrong_name_in_a_success_message_fails_at_registration(monkeypatch, pl
     assert list(module.ENDPOINTS) == ["/right"]
 
 
+@table(
+    "right, wrong, fact",
+    {
+        "a parameter without a rule": (
+            "def roll_back(change: Change, vm_id: int,",
+            "def roll_back(change: Change, vm_id: int, state: str,",
+            "no rule for {'state'}",
+        ),
+        "a misspelt parameter of a check": (
+            "def check_clone(vm_id: int, new_vm_id",
+            "def check_clone(vm_id: int, new_id",
+            "new_id",
+        ),
+        "a check that swallows parameters": (
+            "def check_change(vm_id: int)",
+            "def check_change(vm_id: int, **rest: int)",
+            "rest",
+        ),
+    },
+)
+def test_a_slip_in_an_endpoint_fails_at_import(tmp_path, right, wrong, fact):
+    (tmp_path / "slip.py").write_text(MODULE.read_text().replace(right, wrong))
+    result = run([sys.executable, "-IS", tmp_path / "slip.py", "--version"])
+    assert (result.returncode, result.stderr) == (1, Mentions("TypeError", fact))
+
+
 # Scaling
 
 
@@ -6361,18 +6387,75 @@ def test_a_storage_that_hangs_costs_one_thread_and_no_other_figures(api, run_con
 READ_ONLY_HEADING = "From here on, nothing acts"
 
 
-def read_only_line():
-    """Return the line of the module below which nothing changes the host."""
-    before, heading, _ = MODULE.read_text().partition(f"\n# {READ_ONLY_HEADING}")
-    assert heading
-    return 1 + before.count("\n")
+# All that the lower part may use from the upper part, apart from numbers, and of the modules that
+# can act on the host. Before you add a name, make sure that it acts on nothing.
+MAY_USE = {
+    # Constants, types and responses
+    "ApiError", "CONFIG_PATH", "Endpoint", "Headers", "INTERNAL_ERROR.response", "IPAddress",
+    "JSON", "NOTHING_DONE", "Operation", "Outcome", "RUNNING", "Resource", "Response", "SAMPLE_KEY",
+    "Success", "T", "UNKNOWN", "VERSION", "error_response", "json_response", "utc",
+    # Routing and logs
+    "ENDPOINTS", "ENDPOINTS.get", "ENDPOINTS.items", "ENDPOINTS.values", "endpoint", "log.error",
+    "log.exception", "log.handlers", "log.info", "log.propagate", "log.setLevel", "log.warning",
+    # The queue: `submit` is the one way to a change
+    "operations.by_id.values", "operations.close", "operations.is_stopping", "operations.lock",
+    "operations.process", "operations.start", "operations.submit", "operations.unfinished",
+    "operations.wait_for_result", "operations.wait_until_idle", "records.flush", "records.load",
+    # The standard library
+    "os.EX_CONFIG", "os.O_CLOEXEC", "os.O_DIRECTORY", "os.O_NOFOLLOW", "os.O_PATH", "os.O_RDONLY",
+    "os._exit", "os.close", "os.cpu_count", "os.environ", "os.environ.get", "os.listdir", "os.open",
+    "os.path.dirname", "os.path.exists", "os.read", "os.stat", "os.statvfs", "os.sysconf",
+    "os.umask", "shutil.disk_usage", "signal.SIGHUP", "signal.SIGINT", "signal.SIGTERM",
+    "signal.Signals", "signal.signal",
+}  # fmt: skip
+# Imports that cannot start a process or change a file, so all of their names may be used.
+HARMLESS_MODULES = {
+    "__future__", "argparse", "bisect", "collections", "collections.abc", "concurrent.futures",
+    "contextlib", "dataclasses", "enum", "errno", "functools", "glob", "hashlib", "hmac",
+    "http.client", "http.server", "ipaddress", "itertools", "json", "logging", "math", "queue",
+    "re", "select", "socket", "socketserver", "ssl", "sys", "threading", "time", "types", "typing",
+    "urllib.parse",
+}  # fmt: skip
 
 
-@functools.cache
-def read_only_nodes():
-    line = read_only_line()
-    nodes = ast.walk(ast.parse(MODULE.read_text()))
-    return [node for node in nodes if getattr(node, "lineno", 0) > line]
+def split_module(text):
+    """Return the statements above the heading, and all nodes below it."""
+    line = 1 + text[: text.index(f"\n# {READ_ONLY_HEADING}")].count("\n")
+    statements = ast.parse(text).body
+    below = [node for each in statements if each.lineno > line for node in ast.walk(each)]
+    return [each for each in statements if each.lineno < line], below
+
+
+def guarded_names(statements):
+    """Return the names that these statements define, except numbers and harmless imports."""
+    names = {"__import__", "eval", "exec"}
+    for statement in statements:
+        if isinstance(statement, (ast.Import, ast.ImportFrom)):
+            for alias in statement.names:
+                if getattr(statement, "module", alias.name) not in HARMLESS_MODULES:
+                    names.add(alias.asname or alias.name.partition(".")[0])
+        elif isinstance(statement, (ast.FunctionDef, ast.ClassDef)):
+            names.add(statement.name)
+        else:
+            nodes = [node for node in ast.walk(statement) if isinstance(node, ast.Name)]
+            names |= {node.id for node in nodes if isinstance(node.ctx, ast.Store)}
+    return {name for name in names if not isinstance(getattr(module, name, None), (int, float))}
+
+
+def used_from_above(text):
+    """Return the guarded names that the lower part uses, each with all its attributes."""
+    above, below = split_module(text)
+    guarded = guarded_names(above)
+    inner = {node.value for node in below if isinstance(node, ast.Attribute)}
+    used = set()
+    for node in below:
+        if isinstance(node, (ast.Import, ast.ImportFrom)):
+            used.add(ast.unparse(node))
+        elif isinstance(node, (ast.Name, ast.Attribute)) and node not in inner:
+            name = ast.unparse(node)
+            if re.fullmatch(r"[\w.]+", name) and name.partition(".")[0] in guarded:
+                used.add(name)
+    return used
 
 
 def test_the_readme_names_the_heading_above_which_the_module_acts():
@@ -6380,26 +6463,33 @@ def test_the_readme_names_the_heading_above_which_the_module_acts():
     assert f'"{READ_ONLY_HEADING}"' in readme.partition("## ")[0]
 
 
-def test_the_read_only_part_starts_no_process_and_changes_no_file():
-    forbidden = {
-        "subprocess", "execute", "run_on", "system", "popen", "posix_spawn", "fork", "kill",
-        "killpg", "unlink", "remove", "rename", "rmdir", "mkdir", "makedirs", "symlink", "link",
-        "truncate", "chmod", "chown", "mknod", "write_text", "write_bytes",
-    }  # fmt: skip
-    nodes = read_only_nodes()
-    names = {node.id for node in nodes if isinstance(node, ast.Name)}
-    names |= {node.attr for node in nodes if isinstance(node, ast.Attribute)}
-    assert len(names) > 500
-    assert names & forbidden == set()
+def test_the_read_only_part_uses_only_what_cannot_act():
+    assert used_from_above(MODULE.read_text()) == MAY_USE
+
+
+@pytest.mark.parametrize(
+    "code",
+    [
+        "run_to_read(Node('a'), 'pct destroy', ['104'])",
+        "shutil.rmtree('/srv')",
+        "getattr(os, 'unlink')('/srv')",
+        "operations.begin(operations.unfinished[0])",
+        "from pathlib import Path",
+    ],
+)
+def test_a_function_that_acts_below_the_heading_is_noticed(code):
+    assert used_from_above(f"{MODULE.read_text()}\ndef act():\n    {code}\n") - MAY_USE
 
 
 def test_the_read_only_part_opens_only_a_log_for_writing():
     modes = [
         ast.unparse(node.args[1])
-        for node in read_only_nodes()
+        for node in split_module(MODULE.read_text())[1]
         if isinstance(node, ast.Call) and ast.unparse(node.func) in ("open", "os.open")
     ]
-    assert sorted(modes) == ["'ab'", "'rb'", "'rb'", "os.O_RDONLY | os.O_CLOEXEC"]
+    for_reading = {"'rb'", "os.O_RDONLY | os.O_CLOEXEC", "os.O_PATH"}
+    for_reading.add("os.O_PATH | os.O_DIRECTORY | os.O_NOFOLLOW")
+    assert [mode for mode in modes if mode not in for_reading] == ["'ab'"]
 
 
 # What is wrong with a container, as the values of its series that differ from a healthy one's.
