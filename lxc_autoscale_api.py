@@ -4402,22 +4402,25 @@ def parse_request_line(line: bytes) -> RequestLine:
     return RequestLine(found[1].decode(), path, query, found[3] == b"0")
 
 
-def read_lines(file: BinaryIO) -> list[bytes]:
-    """Read up to an empty line, and return the lines before it."""
-    lines: list[bytes] = []
+def read_lines(file: BinaryIO, lines: list[bytes]) -> None:
+    """Add the lines before the next empty one to a list; after an error, all that has arrived."""
     left = MAX_HEAD
     while True:
         line = file.readline(left)
         left -= len(line)
+        if line == b"\r\n" and left > 0:
+            return
+        lines.append(line)
         if left <= 0:
             raise ApiError(431, f"The request line and headers are longer than {MAX_HEAD} bytes")
-        if line == b"\r\n":
-            return lines
         if not line.endswith(b"\r\n"):
             if line.endswith(b"\n"):
                 raise ApiError(400, "Invalid line ending: HTTP requires CRLF, not a bare LF")
-            raise ApiError(408, f"The request did not arrive within {REQUEST_SECONDS} s")
-        lines.append(line)
+            raise too_slow()
+
+
+def too_slow() -> ApiError:
+    return ApiError(408, f"The request did not arrive within {REQUEST_SECONDS} s")
 
 
 def parse_headers(lines: list[bytes]) -> Headers:
@@ -4440,7 +4443,7 @@ def parse_headers(lines: list[bytes]) -> Headers:
 def read_exactly(file: BinaryIO, size: int) -> bytes:
     data = file.read(size)
     if len(data) < size:
-        raise ApiError(408, f"The request body did not arrive within {REQUEST_SECONDS} s")
+        raise too_slow()
     return data
 
 
@@ -4460,10 +4463,15 @@ def read_body(file: BinaryIO, headers: Headers, is_http_1_0: bool) -> bytes | No
         rule = "must be chunked, in HTTP/1.1 and without Content-Length"
         raise ApiError(400, f"Invalid Transfer-Encoding: {rule}")
     body = bytearray()
-    while line := CHUNK.fullmatch(file.readline(1024)):
-        size = int(line[1], 16)
+    while True:
+        line = file.readline(1024)
+        if len(line) < 1024 and not line.endswith(b"\n"):
+            raise too_slow()
+        if not (found := CHUNK.fullmatch(line)):
+            break
+        size = int(found[1], 16)
         if not size:
-            read_lines(file)  # trailers, which are ignored
+            read_lines(file, [])  # trailers, which are ignored
             return bytes(body)
         if len(body) + size > MAX_BODY:
             raise too_long
@@ -4622,12 +4630,16 @@ class Connection(BaseRequestHandler):
         """Read one request and respond to it; return whether the connection stays open."""
         self.enter(Phase.READING, REQUEST_SECONDS)
         line = NO_REQUEST_LINE
+        lines: list[bytes] = []
         try:
-            lines = read_lines(file) or read_lines(file)  # an empty line may come first
+            read_lines(file, lines)
+            if not lines:  # an empty line may come first
+                read_lines(file, lines)
             line = parse_request_line(lines[0] if lines else b"")
             request = self.read_request(file, line, parse_headers(lines[1:]))
         except ApiError as error:
-            response = error.response(NOTHING_DONE if line.method in CHANGE_METHODS else None)
+            method = b"".join(lines[:1]).partition(b" ")[0].decode("latin-1")
+            response = error.response(NOTHING_DONE if method in CHANGE_METHODS else None)
             self.send(line, self.peer, response, seconds=0, close=True)
             self.drain()
             return False
@@ -4840,6 +4852,8 @@ def read_config(path: str) -> Config:
         for at, message in sorted(document.errors.items()):
             if re.search("[\xa0\udca0]", lines[at - 1]):  # in UTF-8 or Latin-1; from a web page
                 message += " (the line has a no-break space, U+00A0; replace it with a space)"
+            elif "\t" in lines[at - 1]:
+                message += " (the line has a tab; replace it with spaces)"
             messages.append(f"{path}:{at}: {message}")
         raise ConfigError("\n".join(messages))
     if document.values.get("containers.allowed", []) in (None, ""):  # its items are commented out
@@ -4977,6 +4991,7 @@ PLAIN_IN_BRACKETS = re.compile(
     rf"(?:{FIRST_CHARACTER}|-(?=[^{END}]))(?:[^:{END}]|:(?=[^{END}])| +(?=[^#{END}]))*"
 )
 EXPECTED_VALUE = "expected a string or a [list, of, strings]; the value may need quotes"
+ONE_LINE = "a [list] must be on the same line as its key, or have a line `- item` for each item"
 YAML_KEY = re.compile(r"""(\w[\w./-]*|"[^"\\]+"|'[^']+') *:(?= |$)""", re.ASCII)
 HEX = "[0-9A-Fa-f]"
 YAML_ESCAPE = re.compile(rf"\\(?:x({HEX}{{2}})|u({HEX}{{4}})|U({HEX}{{8}})|(.))")
@@ -5015,16 +5030,20 @@ def yaml_value(text: str) -> list[str | None] | str | None:
         value = []
         position = skip_spaces(text, position + 1)
         while not text.startswith("]", position):
+            if text[position : position + 1] in ("", "#"):
+                raise ValueError(f"the ] is missing: {ONE_LINE}")
             item, position = yaml_scalar(text, position, PLAIN_IN_BRACKETS)
             value.append(item)
             position = skip_spaces(text, position)
             if text.startswith(",", position):
                 position = skip_spaces(text, position + 1)
-            elif not text.startswith("]", position):
+            elif text[position : position + 1] not in ("]", "", "#"):
                 raise ValueError("expected a comma or ] after a list item")
         position += 1
     elif re.fullmatch(" *| +#.*", text):
         return None
+    elif text.startswith("{", position):
+        raise ValueError("braces are not supported: put a section's settings on the lines below it")
     else:
         value, position = yaml_scalar(text, position, PLAIN)
     if not re.fullmatch(" *| +#.*", text[position:]):
@@ -5049,6 +5068,7 @@ def load_yaml(text: str) -> Document:
             continue
         content = line.strip(" ")
         indent = len(line) - len(line.lstrip(" "))
+        is_in_list = ONE_LINE in document.errors.get(at - 1, "")
         try:
             if content == "-" or content.startswith("- "):
                 if not open_list or indent < (key_indent or 0) or item_indent not in (None, indent):
@@ -5058,6 +5078,8 @@ def load_yaml(text: str) -> Document:
                 document.values[open_list].append(yaml_value(content[1:]))
                 continue
             found = YAML_KEY.match(content)
+            if not found and (content.startswith("[") or is_in_list):
+                raise ValueError(ONE_LINE)
             if not found:
                 raise ValueError("expected 'key: value', indented with spaces and not tabs")
             key, value = found[1].strip("\"'"), yaml_value(content[found.end() :])

@@ -2233,6 +2233,10 @@ def test_a_well_framed_request_is_accepted(api, data, expected):
         "long path": (raw_request(f"GET /{'a' * 70000} HTTP/1.1"), 431),
         "head over 32 KiB": (head_of_size(32769), 431),
         "long header": (head_of_size(70000), 431),
+        "long header of a POST": (raw_post("Cookie: " + "a" * 33000), 431),
+        "long path of a POST": (raw_request(f"POST /{'a' * 70000} HTTP/1.1"), 431),
+        "POST without a version": (raw_request("POST /scale/cores"), 400),
+        "long chunk extension": (chunked_post(b"1;" + b"a" * 1024 + b"\r\n"), 400),
         "chunks with bare LF": (chunked_post((chunk(BODY) + LAST_CHUNK).replace(b"\r", b"")), 400),
         "chunk size not hexadecimal": (chunked_post(b"x" + chunk(BODY) + LAST_CHUNK), 400),
         "negative chunk size": (chunked_post(b"-1\r\n" + chunk(BODY) + LAST_CHUNK), 400),
@@ -2341,13 +2345,18 @@ def test_an_unknown_path_is_named_in_the_error(api, method, path, outcome):
     {
         "half a request line": raw_request(GET)[:10],
         "half a head": raw_request(GET)[:-2],
+        "half the head of a POST": raw_post(JSON_TYPE, body=b"")[:-2],
         "half a body": raw_post(JSON_TYPE, LENGTH, body=b"{"),
+        "between two chunks": chunked_post(chunk(b"{")),
+        "half a chunk size": chunked_post(b"1"),
+        "half a chunk": chunked_post(b"2\r\n{"),
     },
 )
 def test_an_unfinished_request_times_out(start, data):
     api = start(constants={"REQUEST_SECONDS": 0.3})
     started = time.monotonic()
-    assert statuses(api.exchange(data)) == [408]
+    text = api.exchange(data)
+    assert (statuses(text), "nothing_done" in text) == ([408], data.startswith(b"POST"))
     assert time.monotonic() - started >= 0.3
 
 
@@ -5657,6 +5666,27 @@ def test_a_no_break_space_in_a_wrong_line_is_named(check_config, line, is_named)
     assert ("no-break space" in result.stderr) == is_named
 
 
+@table(
+    "lines, numbers, cause",
+    {
+        "list over several lines": (
+            "  protected: [\n    100,\n    101\n  ]",
+            [4, 5, 6, 7],
+            "same line",
+        ),
+        "list on the next line": ("  protected:\n    [100, 101]", [5], "same line"),
+        "tab before a comment": ("  max_cores: 4\t# four", [4], "has a tab"),
+        "trailing tab": ("  max_cores: 4\t", [4], "has a tab"),
+        "tab after the colon": ("  max_cores:\t4", [4], "has a tab"),
+        "section in braces": ("server: {}", [4], "braces"),
+    },
+)
+def test_an_error_in_the_configuration_names_its_cause(check_config, lines, numbers, cause):
+    result = check_config(f"{MINIMAL_CONFIG}containers:\n{lines}\n")
+    assert refused_lines(result) == numbers
+    assert result.stderr.splitlines() == [Mentions(cause)] * len(numbers)
+
+
 def test_a_configuration_file_may_have_at_most_1_mb(check_config):
     largest = (MINIMAL_CONFIG + "#").ljust(MIB, "a")
     assert accepted_keys(check_config(largest)) == [fingerprint(KEY_A)]
@@ -7052,9 +7082,10 @@ def test_a_yaml_value_is_parsed(text, value):
 @pytest.mark.parametrize(
     "text, fact",
     [
-        *[(text, "quotes") for text in [" a: b", " {a: b}", " &a 1", " *a", " !a", " |", " - a"]],
+        *[(text, "quotes") for text in [" a: b", " &a 1", " *a", " !a", " |", " - a"]],
         *[(text, "quotes") for text in [' "a', ' "a" b', ' "a"#b', " [a] b", " [[a]]", " [,]"]],
-        (" [a", "comma"),
+        *[(text, "same line") for text in [" [", " [a", " [a,", " [a # b]", " [ # a"]],
+        *[(text, "braces") for text in [" {}", " {a: b}"]],
         (" ['a' 'b']", "comma"),
         (" 010", "octal"),
         (r' "\p"', "backslash"),
