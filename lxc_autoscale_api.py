@@ -414,7 +414,8 @@ def verify_resize(change: Change, disk: str, step: Step) -> str | None:
     error = step.err[-1] if step.err else ""
     if "already at specified size" in error:  # an earlier resize was interrupted
         change.repairs.append(finish)
-    if step.exit or (re.search(EARLY_CHECK, error) and not step.says(GROWN)):
+    is_refusal = re.search(any_of(EARLY_CHECK, STORAGE_REFUSAL), error) and not step.says(GROWN)
+    if step.exit or is_refusal:
         return error  # if the size has changed, somebody else has changed it
     if change.fetch_now()[vm_id].conf.size(disk) == old.size:
         return error or f"pct exited 0, but {disk} of VM {vm_id} has not grown"
@@ -757,9 +758,8 @@ def set_power(change: Change, command: Command, vm_id: int, **options: Any) -> N
         step = change.pct(command, vm_id=vm_id, **options)
         wait_until(change, vm_id, runs, step)
     except ApiError as error:
-        ct = change.fetch_now()[vm_id]
-        if is_settled(ct, runs) or (ct.runs and "already running" in error.message):
-            change.warn(error.message)  # somebody else was quicker
+        if is_settled(change.fetch_now()[vm_id], runs):  # somebody else was quicker
+            change.warn(error.message)
         elif re.search(NO_PID, error.message):  # an OCI image that runs a job
             message = f"VM {vm_id} started, and exited at once"
             raise ApiError(500, message, error.details) from None
@@ -772,7 +772,7 @@ def is_settled(ct: Container, runs: bool) -> bool:
     if not runs and not ct.runs and ct.conf.lock in ("backup", "migrate", "rollback"):
         reason = f"is locked ({ct.conf.lock}), and that task may start it again"
         raise ApiError(409, f"VM {ct.vm_id} {reason}; retry when the task has ended")
-    return ct.has_processes if runs else not ct.runs  # a start that fails also runs for a moment
+    return ct.is_surely(runs)
 
 
 def wait_until(change: Change, vm_id: int, runs: bool, step: Step) -> None:
@@ -801,7 +801,7 @@ def settle_through_ha(
     while True:
         ha = change.read(ha_state, vm_id)  # None if HA has let go of the container
         ct = change.fetch_now()[vm_id]
-        if ct.runs == runs and (not ha or ha.rests_in(goal)):
+        if ct.is_surely(runs) and (not ha or ha.rests_in(goal)):
             return is_requested
         if ha and ha.state == "error":
             change.repairs.clear()  # HA accepts only the command that the error names
@@ -945,7 +945,7 @@ class Change:
         For a command whose exit status proves nothing, `verify` returns the error, or None.
         """
         if self.has_begun:  # during an outage, the command would fail
-            self.read(fetch_files, self.node, [])
+            self.read(require_writable_cluster, self.node)
         self.set_busy(True)
         try:
             step = run_on(self.node, command, arguments)
@@ -1973,6 +1973,13 @@ def fetch_files(node: Node, paths: list[str]) -> list[str | None]:
     return texts
 
 
+def require_writable_cluster(node: Node) -> None:
+    """Raise 503 unless /etc/pve is mounted on a node. Without quorum, it is read-only."""
+    fetch_files(node, [])
+    if not cluster().is_quorate:
+        raise ApiError(503, "The cluster has no quorum")
+
+
 def fetch_containers(node: Node, vm_ids: list[int]) -> Containers:
     """Return containers as they are now on their node, and whether they run."""
     containers = {}
@@ -2744,6 +2751,10 @@ class Container:
             return f"VM {self.vm_id} does not exist"
         lock = f" and locked ({self.conf.lock})" if self.conf.lock else ""
         return f"VM {self.vm_id} is {'running' if self.runs else 'stopped'}{lock}"
+
+    def is_surely(self, running: bool) -> bool:
+        """A start that is going to fail also has a command socket, so only processes prove one."""
+        return self.has_processes if running else not self.runs
 
     def refuse_if_locked(self, harmless: str | None = None) -> None:
         if self.conf.lock and self.conf.lock != harmless:
@@ -4852,7 +4863,7 @@ def read_config(path: str) -> Config:
         for at, message in sorted(document.errors.items()):
             if re.search("[\xa0\udca0]", lines[at - 1]):  # in UTF-8 or Latin-1; from a web page
                 message += " (the line has a no-break space, U+00A0; replace it with a space)"
-            elif "\t" in lines[at - 1]:
+            elif "\t" in lines[at - 1].partition(" #")[0]:
                 message += " (the line has a tab; replace it with spaces)"
             messages.append(f"{path}:{at}: {message}")
         raise ConfigError("\n".join(messages))
@@ -5062,13 +5073,15 @@ def load_yaml(text: str) -> Document:
     section = ""
     open_list = ""  # the setting without a value to which `- item` lines may follow
     section_indent = key_indent = item_indent = None
+    previous = 0  # the last line that was neither empty nor a comment
     for at, line in enumerate(re.split(LINE_END, text), 1):
         starts_document = not document.lines and re.fullmatch("---( +#.*)? *", line)
         if starts_document or re.fullmatch(r"\s*(#.*)?", line):
             continue
         content = line.strip(" ")
         indent = len(line) - len(line.lstrip(" "))
-        is_in_list = ONE_LINE in document.errors.get(at - 1, "")
+        is_in_list = ONE_LINE in document.errors.get(previous, "")
+        previous = at
         try:
             if content == "-" or content.startswith("- "):
                 if not open_list or indent < (key_indent or 0) or item_indent not in (None, indent):

@@ -631,10 +631,23 @@ def test_power_requests_work_with_a_wrong_cgroup_dir(start, tmp_path):
     api = start(proxmox={"cgroup_dir": str(tmp_path)})
     api.host.add(104, running=True)
     api.host.add(1104, running=True)
-    assert_success(change(api, "start"), TEXT, {"warnings": [Mentions("already running")]})
     assert_success(change(api, "stop"), "Stopped VM 104")
     assert_success(change(api, "start"), "Started VM 104")
-    assert api.host.changes() == ["pct start 104", "pct stop 104", "pct start 104"]
+    assert api.host.changes() == ["pct stop 104", "pct start 104"]
+
+
+def test_somebody_elses_start_that_has_no_processes_yet_is_no_success(api):
+    api.host.add(104)
+    set_command_socket(api.host.directory, 104, True)
+    assert_error(change(api, "start"), 409, "nothing_done", details=Mentions("already running"))
+
+
+def test_a_restart_by_ha_that_has_no_processes_yet_is_no_success(start):
+    """HA keeps its flag `running` until it learns that the start has failed."""
+    api = start(constants={"HA_SECONDS": 0})
+    api.host.add(104, **RUNNING_UNDER_HA)
+    shutil.rmtree(api.host.cgroup(104))
+    assert_error(change(api, "start"), 500, "nothing_done", error=Mentions("HA"))
 
 
 def test_a_failed_start_is_no_success_while_its_command_socket_is_still_open(api):
@@ -930,6 +943,13 @@ def test_a_resize_that_ends_between_volume_and_file_system_says_how_to_finish(ap
 def test_a_size_that_somebody_else_has_changed_is_no_success(api):
     response = resize_by_hand(api, "tank:subvol-104-disk-0", stderr=FILE_LOCK + "\n")
     assert_error(response, 409, "nothing_done", error=FILE_LOCK, details=FILE_LOCK)
+
+
+def test_a_storages_refusal_is_no_success_if_somebody_else_has_changed_the_size(api):
+    stderr = "zfs error: cannot set property: size is greater than available space"
+    response = resize_by_hand(api, "tank:subvol-104-disk-0", "9G", stderr=stderr + "\n")
+    assert_error(response, 500, "incomplete", error=stderr, details=TEXT)
+    assert "+1G" not in response.body["details"]
 
 
 def test_a_template_is_not_grown(api):
@@ -4660,6 +4680,18 @@ def test_a_rollback_under_ha_survives_an_outage_of_the_cluster_file_system(start
     assert api.host.changes() == [HA_STOP, "pct rollback 104 old --start 1"]
 
 
+def test_the_next_command_of_a_change_waits_for_the_quorum(cluster):
+    cluster.host.add(104)
+    with cluster.host.hold("clone", 104):
+        request = cluster.background(change, cluster, "clone", ip="dhcp")
+        cluster.host.wait_until_held("clone", 104)
+        cluster.host.set_members(quorate=False)
+    time.sleep(0.5)
+    assert cluster.host.changes() == ["pct clone 104 105 --hostname web"]
+    cluster.host.set_members()
+    assert_success(request.result(), CLONED, STARTED_CLONE)
+
+
 def test_a_change_gives_up_if_the_outage_lasts(start):
     api = start_with_a_view(start, constants={"OUTAGE_SECONDS": 0.1})
     api.host.add(104)
@@ -5674,6 +5706,7 @@ def test_a_no_break_space_in_a_wrong_line_is_named(check_config, line, is_named)
             [4, 5, 6, 7],
             "same line",
         ),
+        "list with an empty line": ("  protected: [\n\n    # web\n    100]", [4, 7], "same line"),
         "list on the next line": ("  protected:\n    [100, 101]", [5], "same line"),
         "tab before a comment": ("  max_cores: 4\t# four", [4], "has a tab"),
         "trailing tab": ("  max_cores: 4\t", [4], "has a tab"),
@@ -5685,6 +5718,11 @@ def test_an_error_in_the_configuration_names_its_cause(check_config, lines, numb
     result = check_config(f"{MINIMAL_CONFIG}containers:\n{lines}\n")
     assert refused_lines(result) == numbers
     assert result.stderr.splitlines() == [Mentions(cause)] * len(numbers)
+
+
+def test_a_tab_in_a_comment_is_not_blamed(check_config):
+    result = check_config(MINIMAL_CONFIG + "server:\n  port: 99999 #\tmine\n")
+    assert (refused_lines(result), "tab" in result.stderr) == ([4], False)
 
 
 def test_a_configuration_file_may_have_at_most_1_mb(check_config):
