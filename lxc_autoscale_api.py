@@ -514,6 +514,9 @@ def clone(
         raise ApiError(409, f"The id {new_vm_id} is already in use")
     if pool and pool not in resource_pools().names:
         raise ApiError(404, f"Pool '{pool}' does not exist")
+    other_pools = {role.pool for role in config.roles.values()} - {"", pool}
+    if other_pools and (owner := resource_pools().by_id.get(new_vm_id)) in other_pools:
+        raise ApiError(409, f"The id {new_vm_id} is still in pool '{owner}', which has API keys")
     if ip and "net0" not in source.conf.networks:
         raise ApiError(409, f"VM {vm_id} has no net0, so ip cannot be set")
     if source.runs and full is False:
@@ -1101,12 +1104,16 @@ class Operation:
         return self.result is not None and self.result.outcome == NOTHING_DONE
 
 
-def admit(operation: Operation) -> None:
-    """Check a new operation, and note its container: another may get the id while it waits."""
-    operation.route.check(operation.parameters)
-    confine(operation.key, operation.route, operation.parameters, list(operations.unfinished))
-    with suppress(NoSuchContainer):  # that is reported when its turn has come
-        operation.macs = find(operation.vm_id).mac_addresses()
+def admit(operation: Operation) -> ApiError | None:
+    """Return why a new operation is refused. Note its container: another may get the id later."""
+    try:
+        operation.route.check(operation.parameters)
+        confine(operation.key, operation.route, operation.parameters, list(operations.unfinished))
+        with suppress(NoSuchContainer):  # that is reported when its turn has come
+            operation.macs = find(operation.vm_id).mac_addresses()
+    except ApiError as error:
+        return error
+    return None
 
 
 def carry_out(operation: Operation) -> Result:
@@ -1217,9 +1224,13 @@ class OperationQueue:
         try:
             if earlier := self.join_repeated(new, waiter, is_async):
                 return earlier
-            admit(new)
-            with self.lock:  # a twin may have arrived meanwhile
-                return self.join_repeated(new, waiter, is_async) or self.add(new, waiter, is_async)
+            refusal = admit(new)
+            with self.lock:
+                if earlier := self.join_repeated(new, waiter, is_async):  # it has just arrived
+                    return earlier
+                if refusal:
+                    raise refusal
+                return self.add(new, waiter, is_async)
         except ApiError as error:
             self.end(new, failure(error, NOTHING_DONE))
             return new
@@ -1493,13 +1504,13 @@ class Records:
             text = ""
         if text is None:  # the previous process has just deleted it
             return None
-        for torn_lines, line in enumerate(reversed(text.rstrip("\n").split("\n"))):
+        for torn_lines, line in enumerate(filter(None, reversed(text.split("\n")))):
             operation = parse_record(line)
             if operation and self.path(operation) == path:
                 if torn_lines:  # they may have said that it began
                     operation.began = operation.began or operation.requested
                 return operation
-        log.error("the record %s is damaged or unreadable, and is skipped", path)
+        log.error("the record %s is damaged or unreadable; it is skipped and kept", path)
         return None
 
     def save(self, operation: Operation) -> None:
@@ -1510,10 +1521,10 @@ class Records:
         if self.directory:
             self.last_job = self.writer.submit(self.delete, operation)
 
-    def flush(self) -> None:
-        """Wait until what has been saved is written, unless the disk hangs."""
+    def flush(self, insist: bool = False) -> None:
+        """Wait for what has been saved; if the disk is known to hang, only with `insist`."""
         job = self.last_job
-        if job and (not self.overdue_job or self.overdue_job.done()):
+        if job and (insist or not self.overdue_job or self.overdue_job.done()):
             try:
                 job.result(RECORD_SECONDS)
             except FutureTimeout:
@@ -1522,7 +1533,7 @@ class Records:
 
     def wait_until_begun(self, operation: Operation) -> None:
         """Make sure that no record says `queued` when the first command starts."""
-        self.flush()
+        self.flush(insist=operation.id in self.says_queued)
         if operation.id in self.says_queued:
             reason = f"its record in {self.directory} can be neither updated nor deleted"
             raise ApiError(503, f"The change was not begun, because {reason}")
@@ -1534,7 +1545,8 @@ class Records:
                 if not operation.began:
                     self.says_queued.add(operation.id)
                 record = format_record(operation)
-                print(redact(json.dumps(record)), file=file, flush=True)
+                file.write(f"\n{redact(json.dumps(record))}\n")  # never on a torn line
+                file.flush()
                 if record["began"] and not record["result"]:  # this must survive a power failure
                     os.fsync(file.fileno())
                     self.sync_directory()
@@ -4913,7 +4925,7 @@ def build_roles(document: Document, settings: AuthenticationConfig) -> dict[str,
         if section == "pool_keys":
             lists[name] = Role(pool=pool), document.get(name, API_KEY, ())
             if PARAMETERS["pool"].parse(pool) is None:
-                document.reject(name, f"must be {PARAMETERS['pool'].description}")
+                document.reject(name, f"must begin with {PARAMETERS['pool'].description}")
             if lists[name][1] and not settings.enabled:
                 document.reject(name, "confines nobody while authentication.enabled is false")
     roles: dict[str, Role] = {}
@@ -4988,6 +5000,8 @@ class Document:
     def reject(self, name: str, error: str) -> None:
         """Record an error at the line of a setting, or of its section if the file lacks it."""
         line = self.lines.get(name) or self.lines.get(name.partition(".")[0], 1)
+        if name.startswith("pool_keys."):
+            name = "this line of pool_keys"  # its name may be a key in the wrong place
         self.errors.setdefault(line, f"{name} {error}")
 
 

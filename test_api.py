@@ -2843,6 +2843,9 @@ def test_a_pool_that_only_pct_finds_missing_is_not_found(api):
 def test_a_clone_gets_no_id_that_a_pool_still_lists(pools):
     pools.host.add_to_pool("web", 100)
     assert clone_with_any_id(pools, 107) == 101
+    response = change(pools, "clone", 107, new_vm_id=100)
+    assert_error(response, 409, "nothing_done", error=Mentions(100, "pool 'web'"))
+    assert change(pools, "clone", 107, new_vm_id=100, pool="web").status == 200
 
 
 def test_the_list_is_filtered_and_refuses_what_only_looks_like_a_filter(pools):
@@ -4091,6 +4094,20 @@ def test_a_repeat_after_a_timeout_waits_as_long_as_the_first_request(start):
     wait_for_states(api, ["done"])
 
 
+def test_a_request_that_is_refused_late_gets_the_result_of_its_repeat(start):
+    api = start(constants={"FILE_SECONDS": 600})
+    api.host.add(104)
+    members = api.host.pve / ".members"
+    content = members.read_bytes()
+    make_hang(members)
+    first = api.background(change, api, "resize", headers=ONCE)
+    with open(members, "wb") as fifo:  # this returns when the daemon has opened it
+        write_file(members, content)
+        assert_success(change(api, "resize", headers=ONCE), GROWN)
+        fifo.write(b"damaged")
+    assert_success(first.result(), GROWN)
+
+
 def test_a_repeat_of_a_cancelled_change_is_a_new_change(api):
     api.host.add(104)
     with api.host.hold("snapshot", 104):
@@ -4566,6 +4583,30 @@ def queued_resize(api):
         assert change(api, "set", headers=ASYNC).status == 202
         api.host.wait_until_held("set", 104)
         yield api.host.records / f"{change(api, 'resize', headers=ASYNC).body['operation']}.jsonl"
+
+
+def test_a_line_after_a_torn_one_is_read(start):
+    old = start()
+    old.host.add(104)
+    with old.host.hold("set", 104):
+        assert change(old, "set", headers=ASYNC).status == 202
+        old.host.wait_until_held("set", 104)
+        (path,) = old.host.records.iterdir()
+        path.write_text('{"id": "')
+    wait_for_states(old, ["done"])
+    assert operations(restart(start, old))[0]["state"] == "done"
+
+
+def test_a_disk_that_stalls_costs_only_the_queued_change_whose_time_runs_out(start):
+    api = start(constants={"RECORD_SECONDS": 3})
+    with queued_resize(api) as path:
+        assert change(api, "snapshot", headers=ASYNC).status == 202
+        make_hang(path)
+    wait_until(lambda: operations(api)[0]["began"])
+    with open(path, "rb") as fifo:  # the stall ends
+        path.unlink()
+        fifo.read()
+    wait_for_states(api, ["done", "failed", "done"])
 
 
 def test_a_queued_record_that_cannot_be_updated_is_deleted(api):
@@ -5845,6 +5886,7 @@ def test_pool_keys_alone_are_a_complete_configuration(check_config):
         "no authentication": (f"  enabled: false\npool_keys:\n  web: [{KEY_B}]", "enabled"),
         "too short": ("\npool_keys:\n  web: [short]", "16"),
         "no list": (f"\npool_keys:\n  web: {KEY_B}", "list"),
+        "swapped": (f"\npool_keys:\n  {KEY_B}: web", "list"),
         "no pool's name": (f"\npool_keys:\n  'a b': [{KEY_B}]", "name"),
     },
 )
