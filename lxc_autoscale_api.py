@@ -380,7 +380,10 @@ def refuse_to_kill(ct: Container, memory: int, swap: int | None) -> None:
 def grow_disk(
     change: Change, vm_id: int, disk_size: int, disk: str = "rootfs", current_size: float = 0
 ) -> None:
-    """Grow a container's disk by disk_size GB."""
+    """Grow a container's disk by disk_size GB.
+
+    With `current_size` (0 means none), a repeated request gets 409 once the disk has grown.
+    """
     if change.ct.conf.flag("template"):  # pct would grow its read-only volume, and then fail
         raise ApiError(409, f"VM {vm_id} is a template, whose disks cannot grow")
     before = change.ct.conf.size(disk)
@@ -508,7 +511,13 @@ def clone(
     full: bool | None = None,
     pool: str | None = None,
 ) -> Cloned:
-    """Clone a running or stopped container, and start the clone."""
+    """Clone a running or stopped container, and start the clone.
+
+    Without `start`, it is started unless a running container has its static address. `ip` and
+    `gateway` change only net0: a static `ip` without `gateway` keeps the source's gateway, and the
+    source's static address of the other IP version is removed. `full` copies a template's disks
+    instead of linking them. If a failed clone may remain, the error has its id in `data.vm_id`.
+    """
     source = change.ct
     if new_vm_id in guests():
         raise ApiError(409, f"The id {new_vm_id} is already in use")
@@ -2085,7 +2094,11 @@ def show_node(node_name: str) -> Success[NodeStatus]:
 
 @endpoint("GET", "/resource/vm/list", for_pool_keys="selection")
 def list_containers(tag: str = "", pool: str = "") -> Success[list[ContainerJSON]]:
-    """List the containers of all nodes, with their usage."""
+    """List the containers of all nodes, with their usage.
+
+    The fields are those of the status. Usage is from reports up to 10 s old, which lack
+    `swap_used`, `memory_shared`, the figures of `mountpoints` and, before VE 9, `pressure`.
+    """
     pools = resource_pools().by_id if pool else pools_to_show()
     containers = [
         ct
@@ -2118,7 +2131,19 @@ def taking_turns() -> Iterator[None]:
 @endpoint("GET", "/resource/vm/status")
 @taking_turns()
 def show_status(vm_id: int) -> Success[ContainerStatus]:
-    """Show a container's state, usage and IP addresses."""
+    """Show a container's state, usage and IP addresses.
+
+    - `cores` is null without a limit. `cpu` is the lower of `cores` and cpulimit, and `cpu_usage`
+      the percentage of that used in the last 10 s.
+    - `memory_used` excludes the page cache and tmpfs. `memory_shared` is tmpfs, which also counts
+      towards the limit.
+    - `pressure` is the percentage of the last 10 s in which a task stalled. Without CPU pressure,
+      more cores do not help.
+    - `addresses` starts with the one at which others reach it, and is empty until there is one.
+    - `last_backup` is null if the last backup failed, and after a migration. A clone with the id
+      and name of a deleted container shows that container's backup.
+    - A container on another node has only what the list has, without `addresses` and `last_backup`.
+    """
     (observation,) = observe([find(vm_id)])
     row = status_of(observation, pools_to_show().get(vm_id))
     return Success(f"Retrieved status for VM {vm_id}", row)
@@ -3937,7 +3962,7 @@ PRINTABLE_LINES = r"[^\x00-\x09\x0b\x0c\x0e-\x1f\x7f-\x9f]*"
 DHCP_OR_CIDR = "(dhcp|[0-9A-Fa-f:.]+/([89]|[1-9][0-9]|1[0-2][0-9]))"
 PARAMETERS = {
     "vm_id": integer(MIN_ID, MAX_ID, examples=[MAX_ID]),
-    "new_vm_id": integer(MIN_ID, MAX_ID, "default: the lowest free id"),
+    "new_vm_id": integer(MIN_ID, MAX_ID, "default: the lowest id that has been free for a minute"),
     "new_vm_name": string(rf"{DNS_LABEL}(\.{DNS_LABEL})*", 63, "a hostname of 1 to 63 characters"),
     "cores": integer(1, 128),
     "memory": integer(64, 1048576, "MB"),
@@ -4273,6 +4298,24 @@ CHANGE_HEADERS = {
     "Prefer": "With respond-async, the response is 202 as soon as the request is valid.",
     "Idempotency-Key": "A unique string. A repeated request gets the result of the first one.",
 }
+OVERVIEW = """An unknown parameter is an error, and an optional one that is null counts as not sent.
+Integers and booleans may be strings. A DELETE may have its parameters in a JSON body. HEAD and
+OPTIONS work too. `lxc_id` and `container_id` stand for `vm_id`, `new_lxc_id` for `new_vm_id`, and
+`new_lxc_name` and `hostname` for `new_vm_name`, in which _ becomes -.
+
+A container may have 100 unfinished changes. A queued change is cancelled if its client disconnects
+or half-closes, and gets 409 or 503 after 60 s; with respond-async, it may wait for an hour. Each
+API key has its own idempotency keys, which last as long as their changes are in /operations.
+
+In an error, `error` is one sentence, and `details` has the end of the command's output.
+
+- 400, 404, 405: an invalid parameter; no such path, container, snapshot, pool or node; wrong method
+- 401, 403: no valid key; the key or the configuration forbids the request
+- 408, 411, 413, 415, 431: the request is too slow, has no body, is too large, or is not JSON
+- 409: the container's state forbids it: locked, busy, protected, id in use, storage full
+- 429, 503: over the limit in X-RateLimit-Limit, -Remaining and -Reset; unavailable for now
+- 500, 504: the command failed; it did not finish in time
+"""
 
 
 def schema_of(kind: Any, components: JSON) -> JSON:
@@ -4347,6 +4390,8 @@ def describe_endpoint(path: str, route: Endpoint, components: JSON) -> JSON:
         "parameters": [],
         "responses": describe_responses(route, components),
     }
+    if details := inspect.cleandoc(route.call.__doc__ or "").partition("\n\n")[2]:
+        operation["description"] = details
     if path in OPEN_PATHS:
         operation["security"] = [{}, {"header": []}] if path == "/metrics" else []
     if route.method == "POST":
@@ -4385,7 +4430,7 @@ def show_openapi() -> Annotated[Response, JSON]:
     key = {"type": "apiKey", "in": "header", "name": "X-API-Key"}
     document = {
         "openapi": "3.1.0",
-        "info": {"title": "lxc_autoscale_api", "version": VERSION},
+        "info": {"title": "lxc_autoscale_api", "version": VERSION, "description": OVERVIEW},
         "servers": [{"url": "."}],  # also correct behind a proxy that adds a path prefix
         "security": [{"header": []}],
         "paths": paths,

@@ -1,6 +1,8 @@
 # Configuration of lxc_autoscale_api. Each setting shows its default; only api_key is required.
 # To apply a change:  lxc_autoscale_api.py --check-config && systemctl reload lxc_autoscale_api
 # A change of server.host or server.port needs a restart instead.
+# An invalid file is reported as FILE:LINE: problem, and the daemon keeps its old configuration.
+# The format is a subset of YAML (sections, key: value, lists, comments), of at most 1 MB.
 
 server:
   # Listen address: "0.0.0.0" for all IPv4, "::" for IPv4 and IPv6, "127.0.0.1" for this host only.
@@ -13,13 +15,17 @@ server:
   tls_key: ""
   # Reverse proxies whose X-Forwarded-For or X-Real-IP header is believed. Networks are allowed.
   trusted_proxies: ["127.0.0.1", "::1"]
-  # Maximum number of open connections. One client may hold half of them.
+  # Maximum number of open connections. One client may hold half of them; loopback and trusted
+  # proxies may hold all. Further ones get 503, or are closed if TLS is on. Keep-alive connections
+  # last 130 s, or until a new connection needs their place.
   max_connections: 256
 
 authentication:
   # Whether clients need an API key. If false, anyone who reaches the port can destroy containers.
   enabled: true
   # The API key, at least 16 characters. Generate one with: openssl rand -hex 32
+  # To keep it out of this file, remove api_key and api_keys, run systemctl edit lxc_autoscale_api,
+  # enter [Service] and LoadCredential=api_key:/some/file, and restart.
   api_key: "your-secret-api-key"
   # Additional API keys, for example during a key rotation.
   api_keys: []
@@ -35,13 +41,15 @@ pool_keys:
   # web/blue: ["ANOTHER_KEY"]
 
 rate_limiting:
-  # Whether requests are rate limited. Requests over 127.0.0.1 and ::1 never are.
+  # Whether requests are rate limited. Requests over 127.0.0.1 and ::1 never are, nor is an open
+  # /metrics. Requests with a wrong key count, so that keys cannot be guessed quickly.
   enabled: true
-  # Number of requests that one client may send within time_window_seconds.
+  # Number of requests that one IPv4 address or IPv6 /64 may send within time_window_seconds.
   max_requests_per_minute: 120
   # Length of the sliding window in seconds.
   time_window_seconds: 60
 
+# Times are UTC, and keys are redacted. If the disk is full or hangs, lines are dropped.
 logging:
   # Level of the main log: DEBUG, INFO, WARNING, ERROR or CRITICAL.
   log_level: "INFO"
@@ -54,6 +62,7 @@ logging:
 
 containers:
   # Containers that cannot be changed or cloned through this API, such as [100, 101].
+  # This overrides the next two lists.
   protected: []
   # If this list is not empty, only these containers can be changed, and clones get ids from it.
   allowed: []

@@ -72,8 +72,8 @@ ONCE = {"Idempotency-Key": "scale-out-17"}
 # What install.sh, the lines that it prints, and the README's examples run.
 SHELL_COMMANDS = [
     *SYSTEM_COMMANDS, "awk", "chmod", "cp", "curl", "cut", "date", "dirname", "getent", "head",
-    "hostname", "id", "ln", "ls", "mkdir", "mv", "od", "openssl", "rmdir", "sed", "sleep", "sort",
-    "ss", "stat", "tail", "tee", "touch", "tr", "wc",
+    "hostname", "id", "jq", "ln", "ls", "mkdir", "mv", "od", "openssl", "rmdir", "sed", "sleep",
+    "sort", "ss", "stat", "tail", "tee", "touch", "tr", "wc",
 ]  # fmt: skip
 
 # Fixtures
@@ -6516,7 +6516,7 @@ MAY_USE = {
     "os._exit", "os.close", "os.cpu_count", "os.environ", "os.environ.get", "os.listdir", "os.open",
     "os.path.dirname", "os.path.exists", "os.read", "os.stat", "os.statvfs", "os.sysconf",
     "os.umask", "shutil.disk_usage", "signal.SIGHUP", "signal.SIGINT", "signal.SIGTERM",
-    "signal.Signals", "signal.signal",
+    "signal.Signals", "signal.signal", "inspect.cleandoc",
 }  # fmt: skip
 # Imports that cannot start a process or change a file, so all of their names may be used.
 HARMLESS_MODULES = {
@@ -6788,6 +6788,12 @@ def test_openapi_declares_byte_counts_as_int64(openapi, name):
     int64 = {"type": "integer", "format": "int64", "description": "in bytes"}
     for field in ("network_in", "network_out", "disk_read", "disk_write"):
         assert fields[field] == {"anyOf": [int64, {"type": "null"}]}
+
+
+def test_openapi_has_what_the_readme_leaves_to_it(openapi):
+    assert openapi["info"]["description"] == Mentions(*module.ALIASES, 409, 504)
+    status = openapi["paths"]["/resource/vm/status"]["get"]
+    assert status["description"] == Matches(r"(?s)- `cores`.*\n- `addresses`.*")
 
 
 def test_every_openapi_reference_resolves(api):
@@ -7606,6 +7612,46 @@ def test_the_readmes_examples_respond_as_printed(tmp_path):
         for command, printed in examples:
             actual = demo.shell(command.replace("127.0.0.1:5001", demo.address))
             assert normalize_output(actual) == normalize_output(printed), command
+
+
+def run_readme_script(api, directory, rounds):
+    """Run the README's autoscaler for so many rounds, and then its command to prune snapshots."""
+    blocks = re.findall(r"(?ms)^```sh\n(.*?)^```", (HERE / "README.md").read_text())
+    script = "".join(block for block in blocks if "$URL" in block)
+    script = script.replace("127.0.0.1:5001", f"127.0.0.1:{api.port}")
+    link_commands(directory, SHELL_COMMANDS)
+    count = f"sleep() {{ round=$((round + 1)); [ $round -le {rounds} ]; }}\n"
+    result = run(["sh", "-c", count + script], env={"KEY": KEY, "PATH": str(directory)})
+    assert (result.returncode, result.stderr) == (0, "")
+
+
+@needs("curl", "jq")
+@table(
+    "container, usage, cores",
+    {
+        "busy": (RUNNING, 0.81, [3, 4]),
+        "idle": (RUNNING, 0.29, [1]),
+        "in between": (RUNNING, 0.5, []),
+        "unknown usage": (RUNNING, "U", []),
+        "stopped": ({}, 0, []),
+        "no limit": ({**RUNNING, "cores": None}, 0.9, []),
+    },
+)
+def test_the_readmes_autoscaler_follows_the_load(api, tmp_path, container, usage, cores):
+    api.host.add(104, **container)
+    api.host.report_container(104, cpu=usage)
+    run_readme_script(api, tmp_path, rounds=3)
+    assert api.host.changes() == [f"pct set 104 --cores {count}" for count in cores]
+
+
+@needs("curl", "jq")
+def test_the_readmes_pruning_keeps_the_newest_three_and_other_snapshots(api, tmp_path):
+    api.host.add(104)
+    names = ["by_hand", "auto_e", "auto_d", "auto_c", "auto_b", "auto_a"]
+    for second, name in enumerate(names, 1):
+        api.host.append_to_config(104, "", f"[{name}]", f"snaptime: {second}")
+    run_readme_script(api, tmp_path, rounds=0)
+    assert api.host.snapshots(104) == ["by_hand", "auto_c", "auto_b", "auto_a"]
 
 
 # install.sh, with a simulated systemctl
