@@ -2144,17 +2144,9 @@ def show_status(vm_id: int) -> Success[ContainerStatus]:
       and name of a deleted container shows that container's backup.
     - A container on another node has only what the list has, without `addresses` and `last_backup`.
     """
-    (observation,) = observe([find(vm_id)])
-    row = status_of(observation, pools_to_show().get(vm_id))
-    return Success(f"Retrieved status for VM {vm_id}", row)
-
-
-def pools_to_show() -> dict[int, str]:
-    """Return the pool of each container, as far as that is known without waiting."""
-    try:
-        return resource_pools(may_wait=False).by_id
-    except ApiError:
-        return {}
+    ct, pool = find_with_pool(vm_id)
+    (observation,) = observe([ct])
+    return Success(f"Retrieved status for VM {vm_id}", status_of(observation, pool))
 
 
 def status_of(observation: Observation, pool: str | None) -> ContainerStatus:
@@ -3014,6 +3006,19 @@ def memory_of(node: Node) -> int | None:
 
 def resource_pools(may_wait: bool = True) -> ResourcePools:
     return parse_resource_pools(read_pve("user.cfg", may_wait))
+
+
+def pools_to_show() -> dict[int, str]:
+    """Return the pool of each container, as far as that is known without waiting."""
+    try:
+        return resource_pools(may_wait=False).by_id
+    except (ApiError, OSError):
+        return {}
+
+
+@in_time  # once for both: handing work to a thread costs more than reading a file
+def find_with_pool(vm_id: int) -> tuple[Container, str | None]:
+    return find(vm_id), pools_to_show().get(vm_id)
 
 
 def storages() -> dict[tuple[str, str], dict[str, str]]:
