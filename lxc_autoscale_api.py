@@ -521,8 +521,8 @@ def clone(
     source = change.ct
     if new_vm_id in guests():
         raise ApiError(409, f"The id {new_vm_id} is already in use")
-    if pool and pool not in resource_pools().names:
-        raise ApiError(404, f"Pool '{pool}' does not exist")
+    if pool:
+        require_pool(pool)
     other_pools = {role.pool for role in config.roles.values()} - {"", pool}
     if other_pools and (owner := resource_pools().by_id.get(new_vm_id)) in other_pools:
         raise ApiError(409, f"The id {new_vm_id} is still in pool '{owner}', which has API keys")
@@ -2099,7 +2099,7 @@ def list_containers(tag: str = "", pool: str = "") -> Success[list[ContainerJSON
     The fields are those of the status. Usage is from reports up to 10 s old, which lack
     `swap_used`, `memory_shared`, the figures of `mountpoints` and, before VE 9, `pressure`.
     """
-    pools = resource_pools().by_id if pool else pools_to_show()
+    pools = require_pool(pool).by_id if pool else pools_to_show()
     containers = [
         ct
         for ct in containers_on(managed_nodes())
@@ -2313,7 +2313,11 @@ def node_status(node: Node, *texts: str | None) -> NodeStatus:
 def list_operations(
     id: str = "", vm_id: int = 0, *, pool: str = ""
 ) -> Success[list[OperationJSON]]:
-    """List the most recent changes, newest first."""
+    """List the most recent changes, newest first.
+
+    `state` is waiting, running, done or failed. Once `ended` is set, `status` is the HTTP status of
+    the change. A clone's id is in `parameters.new_vm_id`. An unknown `id` gives an empty list.
+    """
     with operations.lock:
         rows = [
             describe_operation(operation)
@@ -3006,6 +3010,14 @@ def memory_of(node: Node) -> int | None:
 
 def resource_pools(may_wait: bool = True) -> ResourcePools:
     return parse_resource_pools(read_pve("user.cfg", may_wait))
+
+
+def require_pool(name: str) -> ResourcePools:
+    """Return all pools, or raise 404 if this one is not among them."""
+    pools = resource_pools()
+    if name not in pools.names:
+        raise ApiError(404, f"Pool '{name}' does not exist")
+    return pools
 
 
 def pools_to_show() -> dict[int, str]:
@@ -5164,8 +5176,10 @@ def load_yaml(text: str) -> Document:
             section_indent = indent if section_indent is None else section_indent
             if indent == section_indent:
                 section, open_list, key_indent = key, "", None
-                if document.lines.setdefault(key, at) != at or value is not None:
-                    raise ValueError(f"{key} must be a section: once, with its settings below it")
+                if (first := document.lines.setdefault(key, at)) != at:
+                    raise ValueError(f"{key} may appear only once, and is already in line {first}")
+                if value is not None:
+                    raise ValueError(f"{key} must be a section, with its settings below it")
             elif indent < section_indent or key_indent not in (None, indent):
                 raise ValueError("the indentation matches no line above")
             elif name in document.lines:

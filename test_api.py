@@ -2794,8 +2794,8 @@ def test_the_keys_role_is_checked_again_when_a_change_begins(
 @table(
     "damage, status, filtered",
     {
-        "no such pool": (lambda path: path.write_text("pool:db::106::\n"), 403, []),
-        "no file": (lambda path: None, 403, []),
+        "no such pool": (lambda path: path.write_text("pool:db::106::\n"), 403, 404),
+        "no file": (lambda path: None, 403, 404),
         "unreadable": (Path.mkdir, 503, 503),
     },
 )
@@ -2857,7 +2857,7 @@ def test_the_list_is_filtered_and_refuses_what_only_looks_like_a_filter(pools):
         "pool=web%2Fblue": [108],
         "pool=db&tag=prod&_=1766": [106],
         "pool=db&tag=www": [],
-        "pool=none": [],
+        "pool=none": 404,
         **dict.fromkeys(["tag=", "tag", "pool=", "tag=a,b", "tag=www&tag=prod"], 400),
         **dict.fromkeys(["tags=www", "name=", "status=running", "node=pve", "cores=2"], 400),
         **dict.fromkeys(["page=1", "snapshot_name=", f"api_key={KEY}"], everything),
@@ -7202,7 +7202,7 @@ def test_a_yaml_document_has_the_value_and_the_line_of_each_setting():
         "deeper": ("   c: 1", "indentation"),
         "shallower": (" c: 1", "indentation"),
         "repeated setting": ("  b: 2", "twice"),
-        "repeated section": ("a:", "once"),
+        "repeated section": ("a:", "once, and is already in line 1"),
         "section with a value": ("c: 1", "section"),
         "item after a value": ("  - 2", "list item"),
         "item left of its setting": ("  c:\n- 2", "list item"),
