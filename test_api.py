@@ -940,6 +940,13 @@ def test_a_resize_that_ends_between_volume_and_file_system_says_how_to_finish(ap
     assert samples_of(api, "api_commands_total") == counted
 
 
+def test_a_resize_that_was_cut_off_earlier_says_how_to_finish(api):
+    api.host.add(104)
+    api.host.inject("resize", 104, stderr="disk is already at specified size\n")
+    details = Mentions("pct resize 104 rootfs +1G")
+    assert_error(change(api, "resize", current_size=8), 409, "incomplete", details=details)
+
+
 def test_a_size_that_somebody_else_has_changed_is_no_success(api):
     response = resize_by_hand(api, "tank:subvol-104-disk-0", stderr=FILE_LOCK + "\n")
     assert_error(response, 409, "nothing_done", error=FILE_LOCK, details=FILE_LOCK)
@@ -1377,6 +1384,14 @@ def test_a_temporary_snapshot_that_remains_is_a_warning(api):
     (name,) = api.host.snapshots(104)
     warnings = [Mentions("snapshot is busy"), Mentions(f"pct delsnapshot 104 {name}")]
     assert_success(response, CLONED, {**STARTED_CLONE, "warnings": warnings})
+
+
+def test_a_temporary_snapshot_that_a_failed_command_has_left_comes_with_advice(api):
+    api.host.add(104, running=True)
+    api.host.inject("snapshot", 104, works=True, stderr="odd\n")
+    response = change(api, "clone")
+    (name,) = api.host.snapshots(104)
+    assert_error(response, 500, "incomplete", details=Mentions(f"pct delsnapshot 104 {name}"))
 
 
 def test_no_advice_names_a_temporary_snapshot_that_does_not_exist(api):
