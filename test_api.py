@@ -85,8 +85,15 @@ def fork_server():
         yield server
 
 
+@pytest.fixture(scope="session")
+def hosts_directory():
+    """A command of a killed daemon may still write to its host while a test removes that."""
+    with tempfile.TemporaryDirectory(prefix="lxc_autoscale_api_test_") as directory:
+        yield directory
+
+
 @pytest.fixture
-def start(fork_server):
+def start(fork_server, hosts_directory):
     """Start a daemon on a new host. pytest shows its logs if the test fails.
 
     Options: `nodes` of a cluster, an existing `host`, a `network` namespace, the `environment`,
@@ -98,7 +105,7 @@ def start(fork_server):
 
     def start_daemon(nodes=(), host=None, constants=None, broken=None, command=None, **options):
         if not host:
-            host = Host(tempfile.mkdtemp(prefix="lxc_autoscale_api_test_"), nodes)
+            host = Host(tempfile.mkdtemp(dir=hosts_directory), nodes)
             stack.callback(shutil.rmtree, host.directory, ignore_errors=True)
         constants = {
             "MEMINFO": str(host.directory / "meminfo"),
