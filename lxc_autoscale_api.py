@@ -519,13 +519,7 @@ def clone(
     instead of linking them. If a failed clone may remain, the error has its id in `data.vm_id`.
     """
     source = change.ct
-    if new_vm_id in guests():
-        raise ApiError(409, f"The id {new_vm_id} is already in use")
-    if pool:
-        require_pool(pool)
-    other_pools = {role.pool for role in config.roles.values()} - {"", pool}
-    if other_pools and (owner := resource_pools().by_id.get(new_vm_id)) in other_pools:
-        raise ApiError(409, f"The id {new_vm_id} is still in pool '{owner}', which has API keys")
+    refuse_id_or_pool(new_vm_id, pool)
     if ip and "net0" not in source.conf.networks:
         raise ApiError(409, f"VM {vm_id} has no net0, so ip cannot be set")
     if source.runs and full is False:
@@ -555,6 +549,17 @@ def clone(
         set_address(change, new_vm_id, ip, gateway)
     started = start is not False and start_clone(change, new_vm_id, force=bool(start))
     return Cloned(vm_id=new_vm_id, started=started)
+
+
+def refuse_id_or_pool(new_vm_id: int, pool: str | None) -> None:
+    """Refuse an id that is in use or would give the clone to other keys, and a missing pool."""
+    if new_vm_id in guests():
+        raise ApiError(409, f"The id {new_vm_id} is already in use")
+    if pool:
+        require_pool(pool)
+    other_pools = {role.pool for role in config.roles.values()} - {"", pool}
+    if other_pools and (owner := resource_pools().by_id.get(new_vm_id)) in other_pools:
+        raise ApiError(409, f"The id {new_vm_id} is still in pool '{owner}', which has API keys")
 
 
 def free_ids() -> Iterator[int]:
