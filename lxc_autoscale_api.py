@@ -1783,8 +1783,7 @@ def outcome_of(steps: list[Step], before: Containers, now: Containers) -> Outcom
         return UNKNOWN if step.command.acts_later else INCOMPLETE
     if parameters := step.refused_parameters():  # pct reports a failed hotplug in the same way
         return INCOMPLETE if "hotplug" in " ".join(parameters.values()) else NOTHING_DONE
-    # Only `destroy --force` makes its checks again after it has done something, and it says so.
-    if re.search(step.command.refusals, step.error) and not step.says("^forced to stop"):
+    if re.search(step.command.refusals, step.error):
         return NOTHING_DONE
     if not all(re.match(PREAMBLE, line) for line in step.out):
         return INCOMPLETE  # the task had begun

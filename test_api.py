@@ -3227,8 +3227,8 @@ def test_a_failure_without_effect_is_nothing_done(
             "clone", False, "clone failed: cannot destroy 'tank/x': dataset is busy", {}, 409
         ),
         # The output shows that pct had begun.
-        "destroy, locked after its stop": (
-            "destroy", True, FILE_LOCK,
+        "destroy, storage lock after its stop": (
+            "destroy", True, STORAGE_LOCK,
             {**STOPS, "stdout": "forced to stop CT 104 before destroying!\n"}, 409,
         ),
         "rollback, storage offline for its start": ("rollback", True, OFFLINE, STOPS, 500),
