@@ -270,8 +270,19 @@ def endpoint(
             check(**{name: parameters[name] for name in checked & parameters.keys()})
 
         summary = function.__doc__.partition("\n")[0]
-        for_changes = success, run_check, scales, is_heavy, needs_quorum
-        new = Endpoint(method, path, function, names, summary, for_pool_keys, *for_changes)
+        new = Endpoint(
+            method,
+            path,
+            function,
+            names,
+            summary,
+            for_pool_keys=for_pool_keys,
+            success=success,
+            check=run_check,
+            scales=scales,
+            is_heavy=is_heavy,
+            needs_quorum=needs_quorum,
+        )
         ENDPOINTS[path] = new
         ENDPOINTS[path.replace("/resource/vm/", "/resource/lxc/")] = new
         return function
@@ -414,7 +425,7 @@ def verify_resize(change: Change, disk: str, step: Step) -> str | None:
     """
     vm_id, old = change.vm_id, change.ct.conf.disks[disk]
     finish = f"pct resize {vm_id} {disk} +1G"  # every resize also grows the file system
-    error = step.err[-1] if step.err else ""
+    error = step.last_line
     if "already at specified size" in error:  # an earlier resize was interrupted
         change.repairs.append(finish)
     is_refusal = re.search(any_of(EARLY_CHECK, STORAGE_REFUSAL), error) and not step.says(GROWN)
@@ -971,7 +982,8 @@ class Change:
             raise
         self.steps.append(step)
         try:
-            step.error = verify(step) if verify else step.error
+            if verify:
+                step.error = verify(step)
         finally:
             count_command(step)
         if step.error is not None:
@@ -1058,7 +1070,7 @@ class Change:
             for name in ct.snapshots().keys() - self.before[vm_id].snapshots().keys():
                 if name.startswith(TEMPORARY_SNAPSHOT):
                     deletions.append(f"pct delsnapshot {vm_id} {name}")
-        if unlocks and len(self.before) == 1:  # a clone is deleted, and not repeated
+        if unlocks and len(self.before) == 1:  # a half-made clone has to be deleted instead
             unlocks.append("repeat the interrupted command")
         commands = dict.fromkeys([*unlocks, *deletions, *self.repairs])
         where = f"If no task of VM {self.vm_id} is running, run on node '{self.node.name}'"
@@ -1144,7 +1156,7 @@ def carry_out(operation: Operation) -> Result:
             operations.reserve_id(operation, free_ids())
         before = fetch_containers(node, operation.vm_ids)
         refuse_if_replaced(before[vm_id], operation)
-        records.wait_until_begun(operation)
+        records.confirm_begun(operation)
     except ApiError as error:
         return failure(error, NOTHING_DONE)
     change = Change(vm_id, before, partial(operations.set_busy, operation))
@@ -1480,8 +1492,8 @@ def parse_record(line: str) -> Operation | None:
         if record["result"]:
             operation.result = Result._make(record["result"][name] for name in Result._fields)
             operation.done.set()
-        describe_operation(operation)  # if that fails, then now and not in a request
-        return operation if operation.vm_id else None
+        describe_operation(operation)  # a wrong value must fail now, and not in a request
+        return operation if operation.vm_id >= MIN_ID else None
     except (ValueError, TypeError, LookupError, OverflowError):
         return None
 
@@ -1545,7 +1557,7 @@ class Records:
                 self.overdue_job = job
                 log.error("%s cannot be written within %s s", self.directory, RECORD_SECONDS)
 
-    def wait_until_begun(self, operation: Operation) -> None:
+    def confirm_begun(self, operation: Operation) -> None:
         """Make sure that no record says `queued` when the first command starts."""
         self.flush(insist=operation.id in self.says_queued)
         if operation.id in self.says_queued:
@@ -1635,7 +1647,10 @@ def any_of(*patterns: str) -> str:
 NEVER = "(?!)"  # matches no error
 ALWAYS = ""  # matches every error
 # Proxmox's checks before it touches anything (PVE::API2::LXC, PVE::AbstractConfig).
-NOT_FOUND = r"^(Configuration file|snapshot|403 Permission .* \(pool) '[^']*' does not exist\)?$"
+NOT_FOUND = any_of(
+    r"^(Configuration file|snapshot) '[^']*' does not exist$",
+    r"^403 Permission check failed \(pool '[^']*' does not exist\)$",
+)
 INVALID = r"\(reserved name\)$|^parameter '\w+' not allowed for linked clones$"
 NO_QUORUM = r"^cluster not ready - no quorum\?$|^Unable to load access control list"
 CANNOT_ROLL_BACK = r"^can't rollback, |^you can't rollback|^unable to rollback to incomplete"
@@ -1748,7 +1763,8 @@ class Step:
         self.printed = "\n".join(filter(None, [stdout.strip(), stderr.strip()]))[-MAX_DETAILS:]
         self.out = significant_lines(stdout)
         self.err = significant_lines(stderr)
-        self.error = None if exit == 0 else "".join(self.err[-1:])  # None after a success
+        self.last_line = self.err[-1] if self.err else ""  # of stderr
+        self.error = None if exit == 0 else self.last_line
 
     def __str__(self) -> str:
         return shlex.join(self.argv) + ("" if self.exit is None else f": exit status {self.exit}")
@@ -2755,7 +2771,7 @@ class HAState(NamedTuple):
 
     def would_obey(self, goal: str) -> bool:
         """HA drops a request to stop a service that it does not yet consider started."""
-        return not self.has_request and "started" in (goal, self.state)
+        return not self.has_request and (goal == "started" or self.state == "started")
 
 
 class Container:
@@ -2868,14 +2884,16 @@ def read_text(path: str) -> str | None:
     try:
         fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
         try:
-            data = b"".join(iter(partial(os.read, fd, 65536), b""))
+            chunks = []
+            while chunk := os.read(fd, 65536):
+                chunks.append(chunk)
         finally:
             os.close(fd)
     except OSError as error:
         if error.errno in NOT_THERE:
             return None
         raise
-    return data.decode("utf-8", "replace")
+    return b"".join(chunks).decode("utf-8", "replace")
 
 
 @in_time
@@ -3144,7 +3162,7 @@ def observe(containers: list[Container], measure: bool = True) -> list[Observati
 
 volume_threads = ThreadPoolExecutor(10000, "volumes")  # it starts one only if none is idle
 measuring_lock = threading.Lock()
-# The unfinished measurement of each volume, by its container's init, and that one's deadline.
+# The unfinished measurements and their deadlines, by the pid of a container's init and its volume.
 measuring: dict[tuple[int, Volume], tuple[Future[Volume], float]] = {}
 
 
@@ -3819,13 +3837,13 @@ def confine(key: str, route: Endpoint, parameters: JSON, pending: Sequence[Opera
 
     vm_id, new_id = parameters["vm_id"], parameters.get("new_vm_id")
     is_coming = any(each.clone_id == vm_id and each.pool == role.pool for each in pending)
-    leaves_it_alone = route.method == "GET" or route.path == "/clone/create"
-    is_source = leaves_it_alone and vm_id in config.containers.clone_only
+    reads_or_clones = route.method == "GET" or route.path == "/clone/create"
+    is_source = reads_or_clones and vm_id in config.containers.clone_only
     if pools.by_id.get(vm_id) != role.pool and not is_coming and not is_source:
         if vm_id not in guests():
             raise NoSuchContainer(f"VM {vm_id} does not exist")
         raise ApiError(403, f"{confined}, of which VM {vm_id} is not a member")
-    if new_id:  # otherwise changes of that id's container would wait behind this request
+    if new_id:  # refuse it now, or changes of another client's container would wait behind it
         is_reserved = any(new_id in each.vm_ids for each in pending)
         if is_reserved or new_id in guests() or pools.by_id.get(new_id, role.pool) != role.pool:
             raise ApiError(409, f"The id {new_id} is already in use")
@@ -4989,10 +5007,11 @@ def build_roles(document: Document, settings: AuthenticationConfig) -> dict[str,
     for name in document.values:
         section, _, pool = name.partition(".")
         if section == "pool_keys":
-            lists[name] = Role(pool=pool), document.get(name, API_KEY, ())
+            pool_keys = document.get(name, API_KEY, ())
+            lists[name] = Role(pool=pool), pool_keys
             if PARAMETERS["pool"].parse(pool) is None:
                 document.reject(name, f"must begin with {PARAMETERS['pool'].description}")
-            if lists[name][1] and not settings.enabled:
+            if pool_keys and not settings.enabled:
                 document.reject(name, "confines nobody while authentication.enabled is false")
     roles: dict[str, Role] = {}
     for name, (role, keys) in lists.items():
@@ -5427,18 +5446,21 @@ def main() -> int:
             print(f"warning: {warning}", file=sys.stderr)
         print(f"{arguments.config}: ok")
         for key, role in config.roles.items():
-            limit = (
-                f", pool {role.pool}" if role.pool else ", read-only" if role.is_read_only else ""
-            )
-            print(f"key {fingerprint(key)}{limit}")
+            read_only = ", read-only" if role.is_read_only else ""
+            pool = f", pool {role.pool}" if role.pool else ""
+            print(f"key {fingerprint(key)}{read_only}{pool}")
         return 0
     return query_health() if arguments.health else serve(arguments.config)
 
 
-if without_rule := {name for each in ENDPOINTS.values() for name in each.parameters} - {
-    *PARAMETERS
-}:
-    raise TypeError(f"PARAMETERS has no rule for {without_rule}")
+def check_endpoints() -> None:
+    """Fail at import, and not in a request, if a parameter has no rule."""
+    for route in ENDPOINTS.values():
+        if missing := route.parameters.keys() - PARAMETERS.keys():
+            raise TypeError(f"PARAMETERS has no rule for {missing}")
+
+
+check_endpoints()
 
 if __name__ == "__main__":
     sys.exit(main())
