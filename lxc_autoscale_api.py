@@ -808,13 +808,12 @@ def wait_until(change: Change, vm_id: int, runs: bool, step: Step) -> None:
     if "Requesting HA" in step.printed or change.read(ha_state, vm_id):
         settle_through_ha(change, vm_id, runs, is_requested=True)
         return
-    deadline = time.monotonic() + STATE_SECONDS
-    while change.fetch_now()[vm_id].runs != runs:
-        if time.monotonic() > deadline:
-            state = "not running" if runs else "still running"
-            message = f"pct exited 0, but VM {vm_id} is {state} after {STATE_SECONDS} s"
-            raise ApiError(500, message, step.printed)
-        time.sleep(POLL_SECONDS)
+    for _ in attempts(STATE_SECONDS, POLL_SECONDS):
+        if change.fetch_now()[vm_id].runs == runs:
+            return
+    state = "not running" if runs else "still running"
+    message = f"pct exited 0, but VM {vm_id} is {state} after {STATE_SECONDS} s"
+    raise ApiError(500, message, step.printed)
 
 
 def settle_through_ha(
@@ -825,8 +824,7 @@ def settle_through_ha(
     A `timeout` of 0 is a hard stop. Return whether a request was necessary.
     """
     goal = "started" if runs else "stopped"
-    deadline = time.monotonic() + HA_SECONDS + timeout
-    while True:
+    for _ in attempts(HA_SECONDS + timeout, POLL_SECONDS):
         ha = change.read(ha_state, vm_id)  # None if HA has let go of the container
         ct = change.fetch_now()[vm_id]
         if ct.is_surely(runs) and (not ha or ha.rests_in(goal)):
@@ -836,9 +834,6 @@ def settle_through_ha(
             raise ha_gave_up(vm_id)
         if ha and not change.has_begun:
             refuse_if_ha_cannot_act(ct, ha, harmless=None if timeout else "mounted")
-        if time.monotonic() > deadline:
-            state = f"state {ha.state}" if ha else "not managed"
-            raise ApiError(500, f"Proxmox HA has not {goal} VM {vm_id} in time ({state})")
         # Only one request is sent, so that an administrator who overrules it wins.
         if ha and not is_requested and ha.wanted != goal and ha.would_obey(goal):
             if runs:
@@ -847,7 +842,8 @@ def settle_through_ha(
                 change.run(HA_MANAGER, ["crm-command", "stop", f"ct:{vm_id}", str(timeout)])
             is_requested = True
         change.set_busy(False)
-        time.sleep(POLL_SECONDS)
+    state = f"state {ha.state}" if ha else "not managed"
+    raise ApiError(500, f"Proxmox HA has not {goal} VM {vm_id} in time ({state})")
 
 
 def ha_gave_up(vm_id: int) -> ApiError:
@@ -998,14 +994,12 @@ class Change:
 
     def read(self, reader: Callable[..., T], *arguments: object) -> T:
         """Call a function that only reads. Once the change has begun, wait out an outage."""
-        deadline = time.monotonic() + OUTAGE_SECONDS
-        while True:
+        for _ in attempts(OUTAGE_SECONDS if self.has_begun else 0, POLL_SECONDS):
             try:
                 return reader(*arguments)
-            except ApiError:
-                if not self.has_begun or time.monotonic() > deadline:
-                    raise
-            time.sleep(POLL_SECONDS)
+            except ApiError as error:
+                last_error = error
+        raise last_error
 
     def fetch_now(self) -> Containers:
         """Return its containers as they are now."""
@@ -1616,7 +1610,7 @@ def is_alive(process: str) -> bool:
 
 def wait_for_other_process(operation: Operation) -> Result:
     """Return the result of an operation of an earlier process, as soon as there is one."""
-    while True:
+    for _ in attempts(math.inf, POLL_SECONDS):
         may_go_on = is_alive(operation.process)  # first, so that its last line is not missed
         recorded = records.read(records.path(operation)) or operation
         operation.clone_id = recorded.clone_id
@@ -1624,7 +1618,6 @@ def wait_for_other_process(operation: Operation) -> Result:
             return recorded.result
         if not may_go_on:
             break
-        time.sleep(POLL_SECONDS)
     if not recorded.began:
         return failure(ApiError(503, "The daemon ended while the change was queued"), NOTHING_DONE)
     body = ApiError(500, "The daemon ended during the change; inspect the container").body(UNKNOWN)
@@ -2905,16 +2898,12 @@ def pve_path(name: str) -> str:
     return f"{config.proxmox.pve_dir}/{name}"
 
 
-def attempts(seconds: float) -> Iterator[None]:
-    """Let a loop retry reading a file below /etc/pve for some time.
-
-    While Proxmox replaces a file, or moves a container to another node, the file is missing for
-    some milliseconds. The list of guests still has the container.
-    """
+def attempts(seconds: float, pause: float = 0.01) -> Iterator[None]:
+    """Let a loop run at once, and again after each pause, until the time is up."""
     deadline = time.monotonic() + seconds
     yield
     while time.monotonic() < deadline:
-        time.sleep(0.01)
+        time.sleep(pause)
         yield
 
 
@@ -2940,7 +2929,11 @@ class NoSuchContainer(ApiError):
 
 @in_time
 def find(vm_id: int) -> Container:
-    """Return a container with its configuration, or raise NoSuchContainer."""
+    """Return a container with its configuration, or raise NoSuchContainer.
+
+    While Proxmox replaces the file, or moves it to another node, it is missing for some
+    milliseconds. The list of guests still has the container.
+    """
     for _ in attempts(2):
         nodes = managed_nodes()
         for node in nodes:
@@ -5383,11 +5376,10 @@ def serve(path: str) -> int:
         connection.interrupt()
     operations.wait_until_idle()
     log.info("stopped")
-    deadline = time.monotonic() + EXIT_SECONDS
-    while time.monotonic() < deadline and (
-        any(file.lines for file in logs) or connections_in(Phase.HANDLING, Phase.WRITING)
-    ):
-        time.sleep(0.02)
+    for _ in attempts(EXIT_SECONDS):
+        has_lines = any(file.lines for file in logs)
+        if not has_lines and not connections_in(Phase.HANDLING, Phase.WRITING):
+            break
     os._exit(0)  # a normal exit would wait for threads that hang
 
 
