@@ -3,7 +3,7 @@
 
 It runs as root, and changes containers only by running Proxmox's own commands: `pct`, and
 `ha-manager` for containers under Proxmox HA. In a cluster it runs them on the container's node, as
-root over SSH, like Proxmox's own tools.
+root over SSH, like Proxmox's own tools. To read, it also runs `lvs`, `zfs get` and `grep`.
 
 To know all that it can do to your host, read as far as "From here on, nothing acts". Everything
 that starts a process, changes a container or writes a file other than a log is above that heading:
@@ -410,12 +410,12 @@ def grow_disk(
         new_size = f"{wanted // 1024}K" if wanted % GIB else f"{wanted // GIB}G"
     change.run(RESIZE, [str(vm_id), disk, new_size], verify=partial(verify_resize, change, disk))
     with suppress(ApiError):  # the disk has grown, so a failed check is no error
-        storage = change.ct.conf.disks[disk].storage
-        pool = thin_pools().get(storage or "")
-        space = fetch_thin_space(change.node, pool) if pool else None
-        if space and space.free < disk_size * GIB:
-            left = f"storage '{storage}' has only {in_unit(space.free, GIB)} GB left"
-            change.warn(f"The disk has grown by {disk_size} GB, but {left}")
+        storage = storages().get(change.ct.conf.disks[disk].storage or "")
+        if storage and storage.kind != "lvm":  # thick LVM has reserved the new size
+            free = fetch_free_space(change.node, storage)
+            if free is not None and free < disk_size * GIB:
+                left = f"storage '{storage.name}' has only {in_unit(free, GIB)} GB left"
+                change.warn(f"The disk has grown by {disk_size} GB, but {left}")
 
 
 def verify_resize(change: Change, disk: str, step: Step) -> str | None:
@@ -535,11 +535,8 @@ def clone(
         raise ApiError(409, f"VM {vm_id} has no net0, so ip cannot be set")
     if source.runs and full is False:
         raise ApiError(409, f"VM {vm_id} is running, so only a full clone is possible")
-    thin = thin_pools() if full or not source.conf.flag("template") else {}
-    needs = fetch_space_for(source, storage, thin)
-    if too_full := find_full_pool(change, thin, needs):
-        hint = f"if it has deleted much data, first run: pct fstrim {vm_id}"
-        raise ApiError(409, f"VM {vm_id} does not fit on storage '{too_full}'; {hint}")
+    is_linked = source.conf.flag("template") and not full
+    targets = [] if is_linked else refuse_unless_it_fits(change, storage)
     with snapshot_if_running(change) as snapshot:
         step = change.pct(
             CLONE,
@@ -550,11 +547,7 @@ def clone(
             pool=pool,
             snapname=snapshot,
         )
-    # If a thin pool fills up, pct may exit 0 although files are missing or corrupt.
-    is_full = change.read(find_full_pool, change, thin, dict.fromkeys(needs, 0))
-    if is_full or "/etc not present in CT" in step.printed:
-        message = f"The clone {new_vm_id} is corrupt, because its storage has filled up"
-        raise ApiError(500, message, step.printed)
+    verify_clone(change, new_vm_id, targets, step)
     warn_of_inherited_settings(change, new_vm_id, ip)
     if ip:
         set_address(change, new_vm_id, ip, gateway)
@@ -591,35 +584,68 @@ def free_ids() -> Iterator[int]:
     return (vm_id for vm_id in ids if vm_id not in taken)
 
 
-def fetch_space_for(ct: Container, storage: str | None, pools: dict[str, str]) -> dict[str, float]:
-    """Return the thin storages to which a copy's disks go, and the bytes that each needs at least.
+def refuse_unless_it_fits(change: Change, target_name: str | None) -> list[Storage]:
+    """Refuse a copy that is known not to fit, and return the storages to which it goes.
 
-    Only these can fill up unnoticed: other storages refuse what does not fit.
+    Only thick LVM reserves space. Elsewhere pct copies until the storage is full for everybody.
     """
-    report = reports(ct.vm_id).containers.get(ct.vm_id)
+    ct, known = change.ct, storages()
     needs: dict[str, float] = defaultdict(int)
+    hint = ""
     for name, disk in ct.conf.disks.items():
-        if not disk.storage or (storage or disk.storage) not in pools:
-            continue
-        # Proxmox reports only the root disk of a running container. lvs also counts deleted data.
-        used: float | None = report.usage.disk_used if report and name == "rootfs" else None
-        if not used and disk.storage in pools:
-            group, volume = pools[disk.storage].partition("/")[0], disk.volume.partition(":")[2]
-            space = fetch_thin_space(ct.node, f"{group}/{volume}")
-            used = space.used if space else None
-        needs[storage or disk.storage] += used or 0
-    return needs
+        source = known.get(disk.storage or "")
+        target = known.get(target_name) if target_name else source
+        if source and target:  # otherwise pct refuses the clone
+            needs[target.name] += fetch_copy_size(ct, name, source, target)
+            if source.kind == "lvmthin":
+                hint = f"; if it has deleted much data, first run: pct fstrim {ct.vm_id}"
+    for name, size in needs.items():
+        free = fetch_room_for_clone(change, known[name])
+        if free <= size:
+            room = f"storage '{name}', which has {in_unit(free, GIB)} GB left"
+            raise ApiError(409, f"VM {ct.vm_id} does not fit on {room}{hint}")
+    return [known[name] for name in needs]
 
 
-def find_full_pool(change: Change, pools: dict[str, str], needs: dict[str, float]) -> str | None:
-    """Return a thin storage that has no room for so many bytes, if there is one."""
-    for storage, size in needs.items():
-        space = fetch_thin_space(change.node, pools[storage])
-        if space is None:
-            change.warn(f"Could not check with lvs whether storage '{storage}' is full")
-        elif space.free <= size:
-            return storage
-    return None
+def fetch_copy_size(ct: Container, disk: str, source: Storage, target: Storage) -> float:
+    """Return the bytes that a disk's copy takes on a storage, or 0 if that is not known."""
+    volume = ct.conf.disks[disk].volume.partition(":")[2]
+    if volume.endswith(".subvol"):
+        return 0  # Proxmox reports the usage of the whole file system
+    if target.kind == "zfspool" and source.kind != "zfspool":
+        return 0  # ZFS may compress it to a fraction
+    # Proxmox reports only the root disk of a running container.
+    report = reports(ct.vm_id).containers.get(ct.vm_id)
+    reported = 0
+    if report and is_recent(report.time) and disk == "rootfs":
+        reported = report.usage.disk_used or 0
+    if source.kind == "zfspool":
+        dataset = f"{source.options.get('pool')}/{volume.rpartition('/')[2]}"
+        size = "referenced" if target.kind == "zfspool" else "logicalreferenced"  # uncompressed
+        return fetch_zfs_size(ct.node, dataset, size) or reported
+    if source.kind == "lvmthin" and not reported:  # lvs also counts deleted data
+        space = fetch_thin_space(ct.node, source, volume)
+        return space.used if space else 0
+    return reported
+
+
+def fetch_room_for_clone(change: Change, storage: Storage) -> float:
+    """Return the bytes left on a storage. If they are not known, nothing is refused."""
+    free = change.read(fetch_free_space, change.node, storage)
+    if free is None and storage.kind == "lvmthin":
+        change.warn(f"Could not check with lvs whether storage '{storage.name}' is full")
+    return math.inf if free is None else free
+
+
+def verify_clone(change: Change, clone_id: int, targets: list[Storage], step: Step) -> None:
+    """If a thin pool fills up, pct may exit 0 although files are missing or corrupt."""
+    for storage in targets:
+        if storage.kind == "lvmthin" and not fetch_room_for_clone(change, storage):
+            message = f"The clone {clone_id} is corrupt, because storage '{storage.name}' is full"
+            raise ApiError(500, message, step.printed)
+    if "/etc not present in CT" in step.printed:
+        reason = "either its source has none, or the copy is incomplete"
+        raise ApiError(500, f"The clone {clone_id} has no /etc: {reason}", step.printed)
 
 
 TEMPORARY_SNAPSHOT = "autoscale_clone_"  # and eight random digits
@@ -897,11 +923,12 @@ def refuse_impossible_rollback(ct: Container, name: str) -> None:
     if state := snapshots[name].values.get("snapstate"):
         raise ApiError(409, f"Snapshot '{name}' is incomplete (snapstate {state})")
     volumes = set()  # on ZFS
-    for (kind, storage), options in storages().items():
-        used = {disk.volume for disk in snapshots[name].disks.values() if disk.storage == storage}
-        if used and options.get("disable", "0") != "0":
-            raise ApiError(409, f"Storage '{storage}' is disabled")
-        if kind == "zfspool":
+    for storage in storages().values():
+        disks = snapshots[name].disks.values()
+        used = {disk.volume for disk in disks if disk.storage == storage.name}
+        if used and storage.options.get("disable", "0") != "0":
+            raise ApiError(409, f"Storage '{storage.name}' is disabled")
+        if storage.kind == "zfspool":
             volumes |= used
     for other_name, other in snapshots.items():
         is_newer = other.values.get("parent") == name
@@ -2036,20 +2063,39 @@ class ThinSpace(NamedTuple):
     free: float  # that can still be written
 
 
-def fetch_thin_space(node: Node, name: str) -> ThinSpace | None:
+def fetch_thin_space(node: Node, storage: Storage, name: str) -> ThinSpace | None:
     """Return the bytes of a thin pool or volume. lvs does not know them while it is inactive."""
     columns = "lv_size,data_percent,metadata_percent,lv_attr"  # only a pool has metadata
+    path = f"{storage.options.get('vgname')}/{name}"
     step = run_to_read(
-        node, "lvs", ["--noheadings", "--nosuffix", "--units=b", "-o", columns, name]
+        node, "lvs", ["--noheadings", "--nosuffix", "--units=b", "-o", columns, path]
     )
-    found = re.search(r"(?m)^(\d+) +([\d.]+) +(?:([\d.]+) +)?(\S{10})$", "\n".join(step.out))
-    if not found:
+    row = r"(?m)^(\d+) +(?:([\d.]+) +)?(?:([\d.]+) +)?(\S{10})$"
+    found = re.search(row, "\n".join(step.out))
+    # The ninth attribute is the pool's health: Failed, out of Data space, Metadata read-only.
+    if found and found[4][8] in "FDM":
+        return ThinSpace(used=0, free=0)
+    if not found or not found[2]:
         return None
     size, data_percent, metadata_percent = map(float, found.groups("0")[:3])
-    # The ninth attribute is the pool's health: Failed, out of Data space, Metadata read-only.
-    is_usable = metadata_percent < 99.9 and found[4][8] not in "FDM"
-    free_percent = max(0, 99.9 - data_percent) if is_usable else 0
+    free_percent = max(0, 99.9 - data_percent) if metadata_percent < 99.9 else 0
     return ThinSpace(size * data_percent * PERCENT, size * free_percent * PERCENT)
+
+
+def fetch_free_space(node: Node, storage: Storage) -> float | None:
+    """Return the bytes that can still be written to a storage, if that is known."""
+    if storage.kind != "lvmthin":
+        return reported_free_space(node, storage.name)
+    space = fetch_thin_space(node, storage, storage.options.get("thinpool", ""))
+    return space.free if space else None
+
+
+def fetch_zfs_size(node: Node, dataset: str, size: str) -> int | None:
+    """Return a property of a dataset in bytes, if zfs answers."""
+    with suppress(ApiError):
+        step = run_to_read(node, "zfs get", ["-Hp", "-o", "value", size, dataset])
+        return to_int("".join(step.out))
+    return None
 
 
 last_health = -math.inf, Response(503, b"", {})
@@ -2750,6 +2796,12 @@ class Guest(NamedTuple):
     kind: str  # lxc or qemu
 
 
+class Storage(NamedTuple):
+    name: str
+    kind: str  # such as lvmthin, zfspool or dir
+    options: dict[str, str]
+
+
 class HAState(NamedTuple):
     """What Proxmox HA is doing with a container."""
 
@@ -3009,6 +3061,10 @@ def managed_nodes() -> list[Node]:
     return nodes if config.proxmox.cluster == "auto" else nodes[:1]
 
 
+def is_recent(report_time: int) -> bool:
+    return abs(time.time() - report_time) < REPORT_SECONDS
+
+
 def report_of(node: Node) -> NodeReport:
     return reports(node.name).nodes.get(node.name, NodeReport())
 
@@ -3048,17 +3104,18 @@ def find_with_pool(vm_id: int) -> tuple[Container, str | None]:
     return find(vm_id), pools_to_show().get(vm_id)
 
 
-def storages() -> dict[tuple[str, str], dict[str, str]]:
-    return parse_section_file(read_pve("storage.cfg"))
+def storages() -> dict[str, Storage]:
+    sections = parse_section_file(read_pve("storage.cfg"))
+    return {name: Storage(name, kind, options) for (kind, name), options in sections.items()}
 
 
-def thin_pools() -> dict[str, str]:
-    """Return LVM's name, such as pve/data, of each LVM-thin storage."""
-    return {
-        storage: f"{options.get('vgname')}/{options.get('thinpool')}"
-        for (kind, storage), options in storages().items()
-        if kind == "lvmthin"
-    }
+def reported_free_space(node: Node, storage: str) -> int | None:
+    """Return the bytes left on a storage, unless its report is missing, old or 0 of 0 bytes."""
+    key = re.escape(f"/{node.name}/{storage}")
+    line = rf"(?m)^pve[\d.]*-storage[\d.-]*{key}:(\d+):(\d+):(\d+)$"
+    rows = re.findall(line, read_pve(".rrd", may_wait=False))
+    sent, size, used = max((list(map(int, row)) for row in rows), default=[0, 0, 0])
+    return max(0, size - used) if size and is_recent(sent) else None
 
 
 @in_time
@@ -3125,12 +3182,11 @@ class Observation(NamedTuple):
 def observe(containers: list[Container], measure: bool = True) -> list[Observation]:
     """Add the nodes' last reports and, if `measure` is set, what this node's kernel says now."""
     last = reports(containers[0].vm_id if len(containers) == 1 else None).containers
-    now = time.time()
     traffic = read_traffic() if measure else {}
     observations = []
     for ct in containers:
         report = last.get(ct.vm_id)
-        if report and not (ct.node.online and abs(now - report.time) < REPORT_SECONDS):
+        if report and not (ct.node.online and is_recent(report.time)):
             report = None
         disks = ct.conf.disks.items()
         volumes = [

@@ -982,6 +982,20 @@ def test_growing_by_more_than_the_thin_pool_has_left_is_a_warning(api, percent, 
     assert_success(change(api, "resize"), GROWN, warned(warnings))
 
 
+@table(
+    "storage, free_gb, warnings",
+    {
+        "room": ("local-zfs", 5, []),
+        "no room": ("local-zfs", 4, [Mentions("local-zfs", "4 GB", "5 GB")]),
+        "thick LVM has already subtracted it": ("thick", 4, []),
+    },
+)
+def test_growing_by_more_than_a_storage_reports_is_a_warning(api, storage, free_gb, warnings):
+    api.host.add(104, rootfs=f"{storage}:vm-104-disk-0,size=8G")
+    api.host.report_storage(storage, 100 * GIB, (100 - free_gb) * GIB)
+    assert_success(change(api, "resize"), GROWN, warned(warnings))
+
+
 def test_a_resize_succeeds_if_lvs_cannot_be_run(api):
     api.host.add(104)
     (api.host.directory / "bin/lvs").unlink()
@@ -1617,6 +1631,117 @@ def test_a_thin_pool_that_cannot_be_checked_before_a_clone_is_a_warning(api):
     api.host.inject("lvs", "all", **LVS_FAILS)
     response = clone_and_meanwhile(api, lambda: api.host.clear_fault("lvs", "all"))
     assert_success(response, CLONED, UNCHECKED_CLONE)
+
+
+def assert_fits(api, fits, vm_id=104, **parameters):
+    """Check that a clone is made, or that it is refused before any command."""
+    response = change(api, "clone", vm_id, **parameters)
+    if fits:
+        assert_success(response, CLONED, STARTED_CLONE)
+    else:
+        assert_error(response, 409, "nothing_done", error=Mentions("does not fit", "GB left"))
+        assert api.host.changes() == []
+
+
+@pytest.mark.parametrize("storage", ["local", "thick", "ceph", "btrfs"])
+@table("version", {"VE 8": 8, "VE 9": 9})
+def test_a_clone_that_exceeds_what_a_storage_reports_is_refused(api, storage, version):
+    add_clone_source(api.host, "proxmox")
+    api.host.report_storage(storage, 100 * GIB, 96 * GIB, version=version)
+    assert_fits(api, False, storage=storage)
+
+
+FULL_STORAGE = {"total": 100 * GIB, "used": 100 * GIB}
+
+
+@table(
+    "reports",
+    {
+        "it has room": [{"total": 100 * GIB, "used": 94 * GIB}],
+        "no report": [],
+        "an old report": [{**FULL_STORAGE, "age": 61}],
+        "0 of 0 bytes": [{"total": 0, "used": 0}],
+        "unknown": [{"total": "U", "used": "U"}],
+        "another node's": [{**FULL_STORAGE, "node": "pve1"}],
+        "an earlier report": [
+            {"total": GIB << 9, "used": 0},
+            {**FULL_STORAGE, "version": 8, "age": 9},
+        ],
+    },
+)
+def test_a_clone_is_refused_only_on_evidence_of_its_storage(cluster, reports):
+    add_clone_source(cluster.host, "pve2")
+    for report in reports:
+        cluster.host.report_storage("ceph", **{"node": "pve2", **report})
+    assert_fits(cluster, True, storage="ceph")
+
+
+@table(
+    "rootfs, age, target",
+    {
+        "an old report": ("local:104/vm-104-disk-0.raw", 61, "ceph"),
+        "the usage of a whole file system": ("btrfs:104/subvol-104-disk-0.subvol", 0, "ceph"),
+        "ZFS may compress it": ("local-lvm:vm-104-disk-0", 0, "local-zfs"),
+    },
+)
+def test_a_clone_is_refused_only_on_evidence_of_its_size(api, rootfs, age, target):
+    api.host.add(104, running=True, rootfs=f"{rootfs},size=8G")
+    api.host.report_container(104, disk=5 * GIB, age=age)
+    api.host.report_storage(target, 100 * GIB, 99 * GIB)
+    assert_fits(api, True, storage=target)
+
+
+ZFS_DISKS = {
+    "rootfs": "local-zfs:basevol-100-disk-0/subvol-104-disk-0,size=80G",
+    "mp0": "local-zfs:subvol-104-disk-1,mp=/srv,size=80G",
+}
+
+
+@on_both_nodes
+@table(
+    "target, free_gb, fits",
+    {
+        "compressed, too large": ("local-zfs", 3, False),
+        "compressed": ("local-zfs", 4, True),
+        "uncompressed, too large": ("ceph", 30, False),
+        "uncompressed": ("ceph", 31, True),
+    },
+)
+def test_zfs_tells_the_usage_of_a_stopped_source(cluster, node, target, free_gb, fits):
+    cluster.host.add(104, node=node, **ZFS_DISKS)
+    cluster.host.fill_dataset("rpool/data/subvol-104-disk-0", 1, 10, node)
+    cluster.host.fill_dataset("rpool/data/subvol-104-disk-1", 2, 20, node)
+    cluster.host.report_storage(target, 100 * GIB, (100 - free_gb) * GIB, node)
+    assert_fits(cluster, fits, storage=target)
+
+
+@table("is_installed", {"zfs fails": True, "zfs cannot be run": False})
+def test_without_an_answer_from_zfs_the_report_counts(api, is_installed):
+    add_clone_source(api.host, "proxmox", **ZFS_DISKS)
+    if not is_installed:
+        (api.host.directory / "bin/zfs").unlink()
+    for free_gb, fits in (5, False), (6, True):
+        api.host.report_storage("local-zfs", 100 * GIB, (100 - free_gb) * GIB)
+        assert_fits(api, fits)
+
+
+def test_only_a_thin_pool_is_checked_after_a_clone(api):
+    """Thick LVM may be full to its last extent, and elsewhere a write that fails is an error."""
+    api.host.add(104)
+    response = clone_and_meanwhile(
+        api, lambda: api.host.report_storage("thick", **FULL_STORAGE), storage="thick"
+    )
+    assert_success(response, CLONED, STARTED_CLONE)
+
+
+def test_a_clone_without_etc_is_an_error_that_blames_no_storage(api):
+    api.host.add(104)
+    stdout = "WARNING: /etc not present in CT, is the rootfs mounted?\n"
+    api.host.inject("clone", 104, works=True, exit_status=0, stdout=stdout)
+    response = change(api, "clone")
+    error = Mentions("/etc", "source")
+    assert_error(response, 500, "incomplete", error=error, details=TEXT, data=STOPPED_CLONE)
+    assert "storage" not in response.body["error"]
 
 
 def test_a_linked_clone_needs_no_room(api):

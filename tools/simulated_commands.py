@@ -1,4 +1,4 @@
-"""The commands of a simulated Proxmox VE host: pct, ha-manager, lvs and ssh.
+"""The commands of a simulated Proxmox VE host: pct, ha-manager, lvs, zfs and ssh.
 
 Each command is a script in the host's `bin` directory. All state is in files below the host's
 directory, which `simulated_host.Host` creates and describes.
@@ -674,6 +674,22 @@ def end_with(fault):
     return fault["exit_status"]
 
 
+# zfs
+
+
+def zfs(arguments):
+    """Print a size of a dataset; see `Host.fill_dataset`."""
+    log_call()
+    *command, name, dataset = arguments
+    if command != ["get", "-Hp", "-o", "value"]:
+        raise CommandError(f"not simulated: zfs {' '.join(arguments)}", 2)
+    sizes = read_record(f"{ROOT}/state/dataset.{this_node()}.{dataset.replace('/', '.')}")
+    if not sizes:
+        raise CommandError(f"cannot open '{dataset}': dataset does not exist", 1)
+    print(sizes[name])
+    return 0
+
+
 # lvs and ssh
 
 # The beginning of both scripts, which logs the call like `log_call`. cat appends it in one write.
@@ -737,7 +753,7 @@ def ssh(arguments):
     return end_with(fault)
 
 
-COMMANDS = {"pct": pct, "ha-manager": ha_manager, "lvs": lvs, "ssh": ssh}
+COMMANDS = {"pct": pct, "ha-manager": ha_manager, "lvs": lvs, "zfs": zfs, "ssh": ssh}
 
 
 def main():

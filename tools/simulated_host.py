@@ -13,7 +13,7 @@ The directory contains:
     calls       a log of the commands that were started
     faults/     failures that a test has injected
     holds/      commands that a test is holding
-    state/      thin pools, resource pools and HA services
+    state/      thin pools, ZFS datasets, resource pools and HA services
 """
 
 import contextlib
@@ -58,6 +58,18 @@ lvmthin: second
 zfspool: local-zfs
 \tpool rpool/data
 \tcontent rootdir,images
+
+lvm: thick
+\tvgname thick
+\tcontent rootdir
+
+rbd: ceph
+\tpool rbd
+\tcontent rootdir
+
+btrfs: btrfs
+\tpath /srv/btrfs
+\tcontent rootdir
 """
 MEMINFO_MB = {
     "MemTotal": 16000,
@@ -80,6 +92,7 @@ NODE_REPORT = (
     "uptime", "subscription", "time", "load", "cpus", "cpu", "iowait", "memtotal", "memused",
     "swaptotal", "swapused", "roottotal", "rootused",
 )  # fmt: skip
+STORAGE_REPORT = ("time", "total", "used")
 
 Call = namedtuple("Call", ["argv", "node", "environment", "umask"])
 
@@ -327,6 +340,8 @@ class Host:
 
         `health` is the ninth character of lv_attr, such as M for read-only metadata.
         """
+        if health == "F":  # lvs knows no figures of a failed pool
+            data_percent = metadata_percent = None
         self._set_thin(node, pool, 100, data_percent, metadata_percent, f"twi-aotz{health}-")
 
     def fill_volume(self, volume, size_gb, used_gb, node=None):
@@ -345,6 +360,18 @@ class Host:
         }
         path = self.directory / f"state/pool.{node or self.name}.{name.replace('/', '.')}"
         write_file(path, "".join(f"{column} {value}\n" for column, value in columns.items()))
+
+    def fill_dataset(self, dataset, stored_gb, logical_gb, node=None):
+        """Set the usage of a ZFS dataset, as it is stored and before compression."""
+        path = self.directory / f"state/dataset.{node or self.name}.{dataset.replace('/', '.')}"
+        sizes = {"referenced": stored_gb * GIB, "logicalreferenced": logical_gb * GIB}
+        commands.write_record(path, sizes)
+
+    def report_storage(self, storage, total, used, node=None, version=9, age=0):
+        """Broadcast a storage's size and usage in bytes."""
+        kind = "pve-storage-9.0" if version >= 9 else "pve2-storage"
+        values = {"total": total, "used": used}
+        self._report(f"{kind}/{node or self.name}/{storage}", STORAGE_REPORT, age, values)
 
     def report_container(self, vm_id, version=9, age=0, **values):
         """Broadcast a container's usage as pvestatd of that Proxmox VE version does."""
