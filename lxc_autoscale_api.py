@@ -428,12 +428,13 @@ def verify_resize(change: Change, disk: str, step: Step) -> str | None:
     error = step.last_line
     if "already at specified size" in error:  # an earlier resize was interrupted
         change.repairs.append(finish)
-    is_refusal = re.search(any_of(EARLY_CHECK, STORAGE_REFUSAL), error) and not step.says(GROWN)
-    if step.exit or is_refusal:
+    is_subvolume = re.search("[:/]subvol-", old.volume)  # on ZFS, the new size is the last step
+    # Ceph may refuse with the same words after the image has grown, which it reports.
+    may_be_early = is_subvolume or not step.shows_work()
+    if step.exit or (may_be_early and re.search(any_of(EARLY_CHECK, STORAGE_REFUSAL), error)):
         return error  # if the size has changed, somebody else has changed it
     if change.fetch_now()[vm_id].conf.size(disk) == old.size:
         return error or f"pct exited 0, but {disk} of VM {vm_id} has not grown"
-    is_subvolume = re.search("[:/]subvol-", old.volume)  # on ZFS, the new size is the last step
     if not step.says(NOT_GROWN) and (step.says(GROWN) or not error or is_subvolume):
         return None
     change.repairs.append(finish)
@@ -757,14 +758,26 @@ def find_running_with(addresses: set[IPAddress], own_id: int) -> tuple[int, IPAd
 @endpoint("DELETE", "/clone/delete", "Deleted VM {vm_id}", is_heavy=True)
 def delete_clone(change: Change, vm_id: int) -> None:
     """Destroy a container, running or stopped, whether or not it is a clone."""
+    destroy = DESTROY._replace(refusals_if_unchanged=root_disk_refusals(change.ct))
     try:
-        change.pct(DESTROY, force=True)  # pct refuses a protected container before it stops it
+        change.pct(destroy, force=True)  # pct refuses a protected container before it stops it
     except ApiError as error:
         if "used in HA resources" not in error.message:
             raise
         # pct's own message proposes its option --purge, which this API does not have.
         message = f"VM {vm_id} is managed by Proxmox HA; first run: ha-manager remove ct:{vm_id}"
         raise ApiError(409, message, error.details) from None
+
+
+def root_disk_refusals(ct: Container) -> str:
+    """Return the errors that can only be about the root disk, which pct destroys first."""
+    volume = ct.conf.disks["rootfs"].volume if "rootfs" in ct.conf.disks else ""
+    storage, _, name = map(re.escape, volume.partition(":"))
+    in_use = f"^base volume '{name}' is still in use by linked clones$"
+    if re.search(r"(?m)^(mp|unused)\d", ct.text):
+        return in_use  # a storage may also go away between two volumes
+    away = f"activate storage '{storage}'|^storage '{storage}' is not online$"
+    return any_of(in_use, away, CEPH_AWAY)
 
 
 @endpoint("POST", "/power/start", "Started VM {vm_id}")
@@ -1679,14 +1692,18 @@ CONFLICT = any_of(
     r"^can't lock file '/(run|var)/lock/(lxc|.*migr)|^Failed to obtain guest migration lock",
     r"protection mode enabled$|used in HA resources|replication job|container is running$",
     r"^snapshot name '[^']*' already used$|^unable to shrink disk|^unable to clone mountpoint",
+    r"^can't resize mount point owned by another container",
     r"^Full clone of a running container|^Cannot do full clones on a running container",
     CANNOT_ROLL_BACK,
 )
 EARLY_CHECK = any_of(NOT_FOUND, INVALID, NO_QUORUM, CONFLICT)
 # A storage's refusals, before it creates or grows a volume.
+CEPH_AWAY = r"rbd (snapshot '[^']*' )?error: rbd: couldn't connect to the cluster!$"
 STORAGE_AWAY = any_of(
-    r"storage '[^']*' is not online$|unable to activate storage '|connection check for storage",
+    r"storage '[^']*' is not online$|connection check for storage",
+    r"(unable to|could not) activate storage '",
     r"cfs-lock 'storage-[^']*' error: got lock request timeout$",
+    CEPH_AWAY,
 )
 STORAGE_REFUSAL = any_of(
     STORAGE_AWAY,
@@ -1715,8 +1732,11 @@ PREAMBLE = any_of(
     r"vm \d+ - |explicitly configured lxc\.",  # about the container's configuration
     r"file \S*storage\.cfg line |storage does not support (content type|format) '",
     r"WARNING: |.*No medium found",  # from LVM
+    r"zfs error: cannot open '[^']*': no such pool$",  # Proxmox then tries to import it
     r"ipcc_send_rec|creating a clone of |create (full|linked) clone of ",
 )
+# This is as harmless if the snapshot's storage was away. A cleanup that fails prints more.
+CLEANUP = "snapshot create failed: starting cleanup$"
 # Lines on stdout that a client should see as warnings.
 WARNING = any_of("WARN: ", "hookscript error ", "Failed to remove ", "can't lock file ")
 # What a resize prints on stdout if the file system has grown with the volume, and if it has not.
@@ -1793,6 +1813,12 @@ class Step:
         """Return whether a line on stdout matches."""
         return any(re.search(pattern, line) for line in self.out)
 
+    def shows_work(self) -> bool:
+        """Return whether its task has printed more than it does before it touches anything."""
+        is_away = re.search(STORAGE_AWAY, self.last_line)
+        harmless = any_of(PREAMBLE, CLEANUP) if is_away else PREAMBLE
+        return not all(re.match(harmless, line) for line in self.out)
+
     def refused_parameters(self) -> dict[str, str]:
         """Return the parameters that pct refused, and what is wrong with each."""
         lines = "\n".join(self.err).partition("400 Parameter verification failed.\n")[2]
@@ -1821,8 +1847,8 @@ def outcome_of(steps: list[Step], before: Containers, now: Containers) -> Outcom
         return INCOMPLETE if "hotplug" in " ".join(parameters.values()) else NOTHING_DONE
     if re.search(step.command.refusals, step.error):
         return NOTHING_DONE
-    if not all(re.match(PREAMBLE, line) for line in step.out):
-        return INCOMPLETE  # the task had begun
+    if step.shows_work():
+        return INCOMPLETE
     if not now:
         return UNKNOWN
     is_unchanged = all(ct == before[vm_id] for vm_id, ct in now.items())

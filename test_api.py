@@ -3361,6 +3361,9 @@ def test_a_failure_without_effect_is_nothing_done(
         "snapshot, cleanup with lvremove": (
             "snapshot", True, "no space left", {"stdout": CLEANUP + "lvremove x\n"}, 409
         ),
+        "snapshot, storage away and a failed cleanup": (
+            "snapshot", True, OFFLINE, {"stdout": CLEANUP + "cannot destroy snapshot\n"}, 500
+        ),
         "clone, file system created": ("clone", False, OFFLINE, {"stdout": "UUID: 1\n"}, 500),
         # pct exits 0 without the promised result.
         "resize, size unchanged": (
@@ -3416,6 +3419,72 @@ def test_a_power_request_succeeds_if_the_state_is_reached_anyway(
 ):
     response = fail_change(kind, running, stderr, {"running": not running})
     assert_success(response, message, {"warnings": [Mentions(stderr)]})
+
+
+NO_POOL = "zfs error: cannot open 'tank': no such pool\n\n" * 2
+NO_ZFS = (
+    "could not activate storage 'tank', zfs error: cannot import 'tank': no such pool available"
+)
+NO_CEPH = "rbd error: rbd: couldn't connect to the cluster!"
+COPYING = "creating a clone of container 104 with ID 105\ncreate full clone of mountpoint rootfs\n"
+
+
+@table(
+    "kind, stdout, stderr",
+    {
+        "ZFS, resize": ("resize", "", NO_POOL + NO_ZFS),
+        "ZFS, rollback": ("rollback", NO_POOL, NO_ZFS),
+        "ZFS, clone": ("clone", COPYING + NO_POOL, f"clone failed: {NO_ZFS}"),
+        "ZFS, snapshot": ("snapshot", NO_POOL + CLEANUP, NO_ZFS),
+        "ZFS, delete snapshot": ("delsnapshot", NO_POOL, NO_ZFS),
+        "ZFS, start": ("start", NO_POOL, NO_ZFS),
+        "ZFS, destroy": ("destroy", NO_POOL, NO_ZFS),
+        "Ceph, resize": ("resize", "", NO_CEPH),
+        "Ceph, clone": ("clone", COPYING, f"clone failed: {NO_CEPH}"),
+        "Ceph, snapshot": ("snapshot", CLEANUP, NO_CEPH.replace("error", "snapshot 'a' error")),
+        "Ceph, destroy": ("destroy", "", NO_CEPH),
+    },
+)
+def test_a_change_works_with_the_same_key_when_its_storage_is_back(api, kind, stdout, stderr):
+    api.host.add(104, snapshots=["old"], rootfs="tank:subvol-104-disk-0,size=8G")
+    api.host.inject(kind, 104, stdout=stdout, stderr=stderr + "\n")
+    assert_error(change(api, kind, headers=ONCE), 503, "nothing_done", details=Mentions(stderr))
+    api.host.clear_fault(kind, 104)
+    assert change(api, kind, headers=ONCE).status == 200
+
+
+def test_a_ceph_that_goes_away_after_the_image_has_grown_is_incomplete(api):
+    stdout = "Resizing image: 100% complete...done.\n"
+    response = resize_by_hand(api, "ceph:vm-104-disk-0", stdout=stdout, stderr=NO_CEPH + "\n")
+    assert_error(response, 500, "incomplete", details=Mentions("pct resize 104 rootfs +1G"))
+
+
+DATA_DISK = {"mp0": "tank:basevol-104-disk-1,mp=/srv,size=1G"}
+LINKED_CLONES = "base volume 'basevol-104-disk-{}' is still in use by linked clones"
+
+
+@table(
+    "settings, stderr, status, outcome",
+    {
+        "clones of the root disk": (DATA_DISK, LINKED_CLONES.format(0), 409, "nothing_done"),
+        "clones of a data disk": (DATA_DISK, LINKED_CLONES.format(1), 409, "incomplete"),
+        "the storage of two volumes is away": (DATA_DISK, NO_ZFS, 500, "incomplete"),
+        "one of them is unused": ({"unused0": "tank:old"}, NO_CEPH, 500, "incomplete"),
+        "another storage is away": ({}, OFFLINE, 500, "incomplete"),
+    },
+)
+def test_a_deletion_has_done_nothing_only_if_the_root_disk_stopped_it(
+    api, settings, stderr, status, outcome
+):
+    api.host.add(104, template=1, rootfs="tank:basevol-104-disk-0,size=8G", **settings)
+    api.host.inject("destroy", 104, stderr=stderr + "\n")
+    assert_error(change(api, "destroy"), status, outcome, error=stderr, details=TEXT)
+
+
+def test_a_volume_of_another_container_is_not_grown(api):
+    api.host.add(104, mp0="tank:subvol-106-disk-1,mp=/shared,size=100G")
+    error = Mentions("owned by another container (106)")
+    assert_error(change(api, "resize", disk="mp0"), 409, "nothing_done", error=error, details=TEXT)
 
 
 @pytest.mark.parametrize("description", ["plain", "--memory", "--start"])

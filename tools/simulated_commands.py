@@ -430,6 +430,11 @@ def pct_resize(options, vm_id, disk, size):
     wait_while_held("resize", vm_id)
     if disk not in container.config:
         raise CommandError(f"disk '{disk}' does not exist")
+    owner = container.config[disk].partition("-disk-")[0].rpartition("-")[2]
+    if owner.isdecimal() and owner != vm_id:
+        raise CommandError(
+            f"can't resize mount point owned by another container ({owner}) at LXC.pm"
+        )
     old_size = get_option(container.config[disk], "size")
     old = in_kib(old_size)
     new = old + in_kib(size[1:]) if size.startswith("+") else in_kib(size)
