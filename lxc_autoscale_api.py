@@ -408,7 +408,8 @@ def grow_disk(
     new_size = f"+{disk_size}G"
     if current_size:  # an absolute size: a repeated request cannot grow it twice
         new_size = f"{wanted // 1024}K" if wanted % GIB else f"{wanted // GIB}G"
-    change.run(RESIZE, [str(vm_id), disk, new_size], verify=partial(verify_resize, change, disk))
+    verify = partial(verify_resize, change, disk, wanted)
+    change.run(RESIZE, [str(vm_id), disk, new_size], verify)
     with suppress(ApiError):  # the disk has grown, so a failed check is no error
         storage = storages().get(change.ct.conf.disks[disk].storage or "")
         if storage and storage.kind != "lvm":  # thick LVM has reserved the new size
@@ -418,7 +419,7 @@ def grow_disk(
                 change.warn(f"The disk has grown by {disk_size} GB, but {left}")
 
 
-def verify_resize(change: Change, disk: str, step: Step) -> str | None:
+def verify_resize(change: Change, disk: str, wanted: int, step: Step) -> str | None:
     """Return what went wrong, unless there is evidence that volume and file system have grown.
 
     pct resize exits 0 even if its task fails, and some hosts print on stderr at every call.
@@ -433,8 +434,12 @@ def verify_resize(change: Change, disk: str, step: Step) -> str | None:
     may_be_early = is_subvolume or not step.shows_work()
     if step.exit or (may_be_early and re.search(any_of(EARLY_CHECK, STORAGE_REFUSAL), error)):
         return error  # if the size has changed, somebody else has changed it
-    if change.fetch_now()[vm_id].conf.size(disk) == old.size:
+    size = change.fetch_now()[vm_id].conf.size(disk)
+    if size == old.size:
         return error or f"pct exited 0, but {disk} of VM {vm_id} has not grown"
+    if in_unit(size, GIB) != in_unit(wanted, GIB):  # pct adds to the real size, and not to size=
+        sizes = f"from {in_unit(old.size, GIB)} GB to {in_unit(size, GIB)} GB"
+        change.warn(f"{disk} of VM {vm_id} has changed {sizes}, not to {in_unit(wanted, GIB)} GB")
     if not step.says(NOT_GROWN) and (step.says(GROWN) or not error or is_subvolume):
         return None
     change.repairs.append(finish)
@@ -470,14 +475,22 @@ def roll_back(change: Change, vm_id: int, snapshot_name: str) -> None:
         wait_until(change, vm_id, True, change.pct(ROLLBACK_AND_START, snapshot_name, start=True))
     else:
         change.pct(ROLLBACK, snapshot_name)
-    for name, old, new in (
-        ("cores", ct.conf.cores or "unlimited", snapshot.cores or "unlimited"),
-        ("memory", f"{ct.conf.memory // MIB} MB", f"{snapshot.memory // MIB} MB"),
-        ("swap", f"{ct.conf.swap // MIB} MB", f"{snapshot.swap // MIB} MB"),
-        ("protection", int(ct.conf.flag("protection")), int(snapshot.flag("protection"))),
-    ):
-        if old != new:
-            change.warn(f"The rollback has changed {name} of VM {vm_id} from {old} to {new}")
+    old, new = describe_limits(ct.conf), describe_limits(snapshot)
+    for name in old:
+        if name in new and old[name] != new[name]:
+            values = f"from {old[name]} to {new[name]}"
+            change.warn(f"The rollback has changed {name} of VM {vm_id} {values}")
+
+
+def describe_limits(conf: Section) -> dict[str, object]:
+    """Return the settings that nobody expects a rollback to change."""
+    return {
+        "cores": conf.cores or "unlimited",
+        "memory": f"{conf.memory // MIB} MB",
+        "swap": f"{conf.swap // MIB} MB",
+        "protection": int(conf.flag("protection")),
+        **{name: f"{in_unit(disk.size, GIB)} GB" for name, disk in conf.disks.items() if disk.size},
+    }
 
 
 @endpoint(

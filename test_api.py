@@ -930,11 +930,20 @@ def test_a_resize_succeeds_on_a_host_that_complains_at_every_call(api, volume):
 
 
 @table(
-    "size, stdout",
-    {"a silent one": ("13G", ""), "the configured size was too large": ("7G", RESIZE2FS)},
-)
-def test_a_resize_that_has_changed_the_size_succeeds(api, size, stdout):
-    assert_success(resize_by_hand(api, "san:vm-104-disk-0", size, stdout=stdout), GROWN)
+    "volume, size, stdout, warnings",
+    {
+        "a silent one": ("san:vm-104-disk-0", "13G", "", []),
+        "rounded to an extent": ("san:vm-104-disk-0", "13316M", RESIZE2FS, []),
+        "the configured size was too large": (
+            "san:vm-104-disk-0", "7G", RESIZE2FS, [Mentions("from 8 GB to 7 GB", "13 GB")]
+        ),
+        "the quota was removed by hand": (
+            "tank:subvol-104-disk-0", "5G", "", [Mentions("from 8 GB to 5 GB", "13 GB")]
+        ),
+    },
+)  # fmt: skip
+def test_a_resize_that_has_changed_the_size_succeeds(api, volume, size, stdout, warnings):
+    assert_success(resize_by_hand(api, volume, size, stdout=stdout), GROWN, warned(warnings))
 
 
 @pytest.mark.parametrize(
@@ -1072,6 +1081,13 @@ def test_a_rollback_warns_of_the_limits_and_the_protection_that_it_changes(api):
         Mentions("swap", "from 512 MB to 0 MB"),
         Mentions("protection", "from 1 to 0"),
     ]
+    assert_success(change(api, "rollback"), ROLLED_BACK, {"warnings": warnings})
+
+
+def test_a_rollback_warns_of_a_disk_that_it_shrinks(api):
+    api.host.add(104, snapshots=["old"], mp0="tank:data,mp=/srv,size=3G")
+    assert change(api, "resize", disk="mp0").status == 200
+    warnings = [Mentions("mp0", "from 8 GB to 3 GB")]
     assert_success(change(api, "rollback"), ROLLED_BACK, {"warnings": warnings})
 
 
