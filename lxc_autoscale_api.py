@@ -472,7 +472,13 @@ def roll_back(change: Change, vm_id: int, snapshot_name: str) -> None:
     if ha and (ct.runs or "started" in (ha.wanted, ha.state)):
         roll_back_under_ha(change, ha, snapshot_name)
     elif ct.runs:  # pct starts it, so that happens even if the daemon is killed meanwhile
-        wait_until(change, vm_id, True, change.pct(ROLLBACK_AND_START, snapshot_name, start=True))
+        try:
+            step = change.pct(ROLLBACK_AND_START, snapshot_name, start=True)
+            wait_until(change, vm_id, True, step)
+        except ApiError:
+            if any(not now.runs for now in change.fetch_remains().values()):
+                change.repairs.append(f"pct start {vm_id}")
+            raise
     else:
         change.pct(ROLLBACK, snapshot_name)
     old, new = describe_limits(ct.conf), describe_limits(snapshot)
@@ -1068,7 +1074,7 @@ class Change:
         try:
             result = Result(200, data=endpoint(self, **parameters))
             if self.repairs:
-                self.warnings += self.advice(self.fetch_remains())
+                self.warn(self.advice(self.fetch_remains()))
         except ApiError as error:
             result = self.conclude(error)
         return result._replace(warnings=list(dict.fromkeys(self.warnings)))
@@ -1100,14 +1106,14 @@ class Change:
 
         body = error.body(outcome)
         facts = [*map(str, self.steps), *map(str, now.values()), *dict.fromkeys(self.warnings)]
-        body["details"] = "\n".join(filter(None, [error.details, *facts, *self.advice(now)]))
+        body["details"] = "\n".join(filter(None, [error.details, *facts, self.advice(now)]))
         for vm_id in self.before.keys() - {self.vm_id}:
             if self.may_have_cloned() and (not now or now[vm_id].text):
                 body["data"] = Cloned(vm_id=vm_id, started=bool(now and now[vm_id].runs))
         # Other statuses promise that nothing was done, and 503 would make clients retry.
         return Result(error.status if error.status in (409, 504) else 500, body)
 
-    def advice(self, now: Containers) -> list[str]:
+    def advice(self, now: Containers) -> str:
         """Return what an administrator has to do about what this change left behind."""
         own_locks = {lock for step in self.steps for lock in step.command.locks}
         unlocks, deletions = [], []
@@ -1117,11 +1123,14 @@ class Change:
             for name in ct.snapshots().keys() - self.before[vm_id].snapshots().keys():
                 if name.startswith(TEMPORARY_SNAPSHOT):
                     deletions.append(f"pct delsnapshot {vm_id} {name}")
-        if unlocks and len(self.before) == 1:  # a half-made clone has to be deleted instead
-            unlocks.append("repeat the interrupted command")
-        commands = dict.fromkeys([*unlocks, *deletions, *self.repairs])
-        where = f"If no task of VM {self.vm_id} is running, run on node '{self.node.name}'"
-        return [f"{where}: {'; '.join(commands)}"] if commands else []
+            # pct removes a failed clone, but not from its pool. The next such id would be in it.
+            if not ct.text and (pool := pools_to_show().get(vm_id)):
+                deletions.append(f"pveum pool modify {pool} --vms {vm_id} --delete 1")
+        sentences = [step.command.aftermath for step in self.steps if step.error is not None]
+        if commands := dict.fromkeys([*unlocks, *deletions, *self.repairs]):
+            where = f"If no task of VM {self.vm_id} is running, run on node '{self.node.name}'"
+            sentences.append(f"{where}: {'; '.join(commands)}")
+        return " ".join(filter(None, sentences))
 
 
 # The queue of operations: when a change begins, and who waits for it
@@ -1766,6 +1775,7 @@ class Command(NamedTuple):
     # Errors that prove the same only if the container's configuration and state are unchanged.
     refusals_if_unchanged: str = NEVER
     locks: tuple[str, ...] = ()  # that it sets in a configuration, and may leave behind
+    aftermath: str = ""  # what a failure may leave that no configuration shows, and the way out
     acts_later: bool = False  # it only files a request
 
 
@@ -1775,8 +1785,21 @@ SET_LIVE = Command("pct set", any_of(EARLY_CHECK, NO_PID))
 RESIZE = Command("pct resize", EARLY_CHECK, any_of(STORAGE_REFUSAL, NO_WORKER))
 # The next five take the lock or make checks again after they have done something. A backup cannot
 # begin in between, because they have locked the container by then.
-SNAPSHOT = Command("pct snapshot", BACKUP_RUNS, ALWAYS, locks=("snapshot", "snapshot-delete"))
-DELSNAPSHOT = Command("pct delsnapshot", BACKUP_RUNS, ALWAYS, locks=("snapshot-delete",))
+SNAPSHOT = Command(
+    "pct snapshot",
+    BACKUP_RUNS,
+    ALWAYS,
+    locks=("snapshot", "snapshot-delete"),
+    aftermath="If an incomplete snapshot remains, delete it with pct's option --force 1.",
+)
+DELSNAPSHOT = Command(
+    "pct delsnapshot",
+    BACKUP_RUNS,
+    ALWAYS,
+    locks=("snapshot-delete",),
+    aftermath="The snapshot may be deleted on some volumes. Fix the cause before you delete it"
+    " again; if the storage no longer has it, use pct's option --force 1.",
+)
 CLONE = Command(
     "pct clone",
     BACKUP_RUNS,
@@ -1788,13 +1811,19 @@ ROLLBACK = Command(
     MIGRATION_LOCK,
     any_of(EARLY_CHECK, STORAGE_AWAY, NO_WORKER),
     locks=("rollback",),
+    aftermath="Some volumes may be rolled back already. Fix the cause before another rollback.",
 )
 # After a rollback, the start makes its own checks. If somebody else has started the container by
 # then, it looks unchanged. A lock that was there before proves a refusal.
 ROLLBACK_AND_START = ROLLBACK._replace(
     refusals_if_unchanged=any_of(CANNOT_ROLL_BACK, STORAGE_AWAY, "^CT is locked")
 )
-DESTROY = Command("pct destroy", EARLY_CHECK, locks=("destroyed",))
+DESTROY = Command(
+    "pct destroy",
+    EARLY_CHECK,
+    locks=("destroyed",),
+    aftermath="Some volumes may be destroyed already. Fix the cause, and delete the rest.",
+)
 START = Command("pct start", EARLY_CHECK, f"^(?!.*({NO_PID}))")  # every error except NO_PID
 STOP = Command("pct stop", any_of(EARLY_CHECK, NO_WORKER))
 SHUTDOWN = Command("pct shutdown", any_of(EARLY_CHECK, NO_WORKER))
@@ -1910,6 +1939,9 @@ def explain(step: Step) -> ApiError:
     if program := re.search(r"command '(?:\S*/)?([\w.-]+) .*exit code \d+", message):
         reasons = (line for line in step.out + step.err if line.startswith(f"{program[1]}: "))
         message = next(reasons, message)
+    # Of several lines from zfs, Proxmox's error is the last: an item of a list, after the reason.
+    if re.search(r"zfs error: \S+$", message):
+        message = next((line for line in step.out if line.startswith("cannot ")), message)
     status = next((status for status, pattern in STATUSES if re.search(pattern, message)), 500)
     return ApiError(status, message, step.printed)
 

@@ -3608,6 +3608,49 @@ def test_a_lock_that_a_change_leaves_comes_with_advice(api, command, lock, runni
     assert re.search(state, response.body["details"])
 
 
+def test_a_rollback_that_fails_midway_says_why_and_how_the_container_runs_again(fail_change):
+    reason = "cannot rollback to 'tank/subvol-104-disk-1@old': more recent bookmarks exist"
+    stdout = f"{reason}\nuse '-r' to force deletion of the following snapshots and bookmarks:\n"
+    fault = {"stdout": stdout, "lock": "rollback", **STOPS}
+    response = fail_change("rollback", True, "zfs error: tank/subvol-104-disk-1#sync", fault)
+    details = Mentions("volumes may be rolled back", "cause")
+    assert_error(response, 409, "incomplete", error=reason, details=details)
+    assert response.body["details"].endswith(": pct unlock 104; pct start 104")
+
+
+@table(
+    "kind, running, fault, facts, commands",
+    {
+        "rollback of a stopped container": (
+            "rollback", False, {"lock": "rollback"}, ["rolled back", "cause"], ["pct unlock 104"]
+        ),
+        "rollback that could not stop it": ("rollback", True, {}, [], []),
+        "deletion": ("destroy", True, STOPS, ["volumes may be destroyed", "cause"], []),
+        "deletion of a snapshot": (
+            "delsnapshot", True, {"lock": "snapshot-delete"}, ["cause", "--force 1"],
+            ["pct unlock 104"],
+        ),
+        "snapshot": ("snapshot", True, {"lock": "snapshot"}, ["--force 1"], ["pct unlock 104"]),
+    },
+)  # fmt: skip
+def test_advice_tells_what_may_be_left_and_never_just_to_repeat(
+    fail_change, kind, running, fault, facts, commands
+):
+    details = fail_change(kind, running, IN_USE, fault).body["details"]
+    assert details.splitlines()[-1] == Mentions(*facts)
+    assert re.findall("run on node 'proxmox': (.*)", details) == commands
+
+
+@table("stays, is_advised", {"pct has removed it": (False, True), "it exists": (True, False)})
+def test_a_failed_clone_that_its_pool_still_lists_comes_with_advice(api, stays, is_advised):
+    api.host.add(104)
+    api.host.add_to_pool("web", 104)
+    stderr = "clone failed: symlink encountered at: /var/lib/lxc/105/rootfs/sbin/halt\n"
+    api.host.inject("clone" if stays else "clone-setup", 104, works=True, stderr=stderr)
+    details = change(api, "clone", pool="web").body["details"]
+    assert ("pveum pool modify web --vms 105 --delete 1" in details) == is_advised
+
+
 def test_nobody_is_advised_to_remove_a_lock_that_was_there_before(api):
     api.host.add(104, lock="backup")
     assert_error(change(api, "set"), 409, "nothing_done", error=BACKUP_LOCK, details=BACKUP_LOCK)

@@ -547,8 +547,12 @@ def pct_clone(options, vm_id, new_id):
     source.save()
     if pool:
         update_pool(ROOT, pool, added=[new_id])
-    write_file(path, format_config({"": config}))
     print(f"creating a clone of container {vm_id} with ID {new_id}")
+    if fault := injected_fault("clone-setup", vm_id):  # the id stays in its resource pool
+        os.unlink(path)
+        write_vmlist(ROOT)
+        raise CommandError(fault["stderr"].strip())
+    write_file(path, format_config({"": config}))
 
 
 def pct_destroy(options, vm_id):
