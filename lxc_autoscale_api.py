@@ -409,7 +409,7 @@ def grow_disk(
     if current_size:  # an absolute size: a repeated request cannot grow it twice
         new_size = f"{wanted // 1024}K" if wanted % GIB else f"{wanted // GIB}G"
     verify = partial(verify_resize, change, disk, wanted)
-    change.run(RESIZE, [str(vm_id), disk, new_size], verify)
+    change.run(RESIZE, vm_id, [str(vm_id), disk, new_size], verify)
     with suppress(ApiError):  # the disk has grown, so a failed check is no error
         storage = storages().get(change.ct.conf.disks[disk].storage or "")
         if storage and storage.kind != "lvm":  # thick LVM has reserved the new size
@@ -434,7 +434,7 @@ def verify_resize(change: Change, disk: str, wanted: int, step: Step) -> str | N
     may_be_early = is_subvolume or not step.shows_work()
     if step.exit or (may_be_early and re.search(any_of(EARLY_CHECK, STORAGE_REFUSAL), error)):
         return error  # if the size has changed, somebody else has changed it
-    size = change.fetch_now()[vm_id].conf.size(disk)
+    size = change.fetch_now(vm_id).conf.size(disk)
     if size == old.size:
         return error or f"pct exited 0, but {disk} of VM {vm_id} has not grown"
     if in_unit(size, GIB) != in_unit(wanted, GIB):  # pct adds to the real size, and not to size=
@@ -620,7 +620,7 @@ def refuse_unless_it_fits(change: Change, target_name: str | None) -> list[Stora
             if source.kind == "lvmthin":
                 hint = f"; if it has deleted much data, first run: pct fstrim {ct.vm_id}"
     for name, size in needs.items():
-        free = fetch_room_for_clone(change, known[name])
+        free = fetch_room_for_clone(change, ct.node, known[name])
         if free <= size:
             room = f"storage '{name}', which has {in_unit(free, GIB)} GB left"
             raise ApiError(409, f"VM {ct.vm_id} does not fit on {room}{hint}")
@@ -649,9 +649,9 @@ def fetch_copy_size(ct: Container, disk: str, source: Storage, target: Storage) 
     return reported
 
 
-def fetch_room_for_clone(change: Change, storage: Storage) -> float:
+def fetch_room_for_clone(change: Change, node: Node, storage: Storage) -> float:
     """Return the bytes left on a storage. If they are not known, nothing is refused."""
-    free = change.read(fetch_free_space, change.node, storage)
+    free = change.read(fetch_free_space, node, storage)
     if free is None and storage.kind == "lvmthin":
         change.warn(f"Could not check with lvs whether storage '{storage.name}' is full")
     return math.inf if free is None else free
@@ -659,8 +659,9 @@ def fetch_room_for_clone(change: Change, storage: Storage) -> float:
 
 def verify_clone(change: Change, clone_id: int, targets: list[Storage], step: Step) -> None:
     """If a thin pool fills up, pct may exit 0 although files are missing or corrupt."""
+    node = change.read(change.locate, clone_id)
     for storage in targets:
-        if storage.kind == "lvmthin" and not fetch_room_for_clone(change, storage):
+        if storage.kind == "lvmthin" and not fetch_room_for_clone(change, node, storage):
             message = f"The clone {clone_id} is corrupt, because storage '{storage.name}' is full"
             raise ApiError(500, message, step.printed)
     if "/etc not present in CT" in step.printed:
@@ -707,7 +708,7 @@ def warn_of_inherited_settings(change: Change, clone_id: int, ip: str) -> None:
 
 def set_address(change: Change, vm_id: int, ip: str, gateway: str) -> None:
     """Change only the addresses in net0. Without its hwaddr, pct would generate a new one."""
-    options = dict(change.fetch_now()[vm_id].conf.networks["net0"])
+    options = dict(change.fetch_now(vm_id).conf.networks["net0"])
     version, other = ("6", "") if ":" in ip else ("", "6")  # suffixes of the options ip and gw
     if "/" in options.get(f"ip{other}", ""):  # that static address belongs to the source
         options[f"ip{other}"] = options[f"gw{other}"] = ""
@@ -738,7 +739,7 @@ starting: dict[IPAddress, int] = {}  # static addresses of the clones that are b
 
 def start_clone(change: Change, vm_id: int, force: bool) -> bool:
     """Start a clone and return True, unless a running container has one of its static addresses."""
-    addresses = change.fetch_now()[vm_id].static_addresses()
+    addresses = change.fetch_now(vm_id).static_addresses()
     # Claim the addresses first, so that two simultaneous clones cannot both find them unused.
     claims = {address: starting.setdefault(address, vm_id) for address in addresses}
     try:
@@ -768,7 +769,7 @@ def find_running_with(addresses: set[IPAddress], own_id: int) -> tuple[int, IPAd
         if not shared or other.vm_id == own_id:
             continue
         with suppress(ApiError):  # if its node does not respond, it may be running
-            if not fetch_containers(other.node, [other.vm_id])[other.vm_id].runs:
+            if not fetch_container(other.node, other.vm_id).runs:
                 continue
         return other.vm_id, min(shared, key=str)
     return None
@@ -837,14 +838,14 @@ def set_power(change: Change, command: Command, vm_id: int, **options: Any) -> N
         if not settle_through_ha(change, vm_id, runs, options.get("timeout", 0)):
             change.warn(already)
         return
-    if is_settled(change.fetch_now()[vm_id], runs):
+    if is_settled(change.fetch_now(vm_id), runs):
         change.warn(already)
         return
     try:
         step = change.pct(command, vm_id=vm_id, **options)
         wait_until(change, vm_id, runs, step)
     except ApiError as error:
-        if is_settled(change.fetch_now()[vm_id], runs):  # somebody else was quicker
+        if is_settled(change.fetch_now(vm_id), runs):  # somebody else was quicker
             change.warn(error.message)
         elif re.search(NO_PID, error.message):  # an OCI image that runs a job
             message = f"VM {vm_id} started, and exited at once"
@@ -867,7 +868,7 @@ def wait_until(change: Change, vm_id: int, runs: bool, step: Step) -> None:
         settle_through_ha(change, vm_id, runs, is_requested=True)
         return
     for _ in attempts(STATE_SECONDS, POLL_SECONDS):
-        if change.fetch_now()[vm_id].runs == runs:
+        if change.fetch_now(vm_id).runs == runs:
             return
     state = "not running" if runs else "still running"
     message = f"pct exited 0, but VM {vm_id} is {state} after {STATE_SECONDS} s"
@@ -884,7 +885,7 @@ def settle_through_ha(
     goal = "started" if runs else "stopped"
     for _ in attempts(HA_SECONDS + timeout, POLL_SECONDS):
         ha = change.read(ha_state, vm_id)  # None if HA has let go of the container
-        ct = change.fetch_now()[vm_id]
+        ct = change.fetch_now(vm_id)
         if ct.is_surely(runs) and (not ha or ha.rests_in(goal)):
             return is_requested
         if ha and ha.state == "error":
@@ -895,9 +896,9 @@ def settle_through_ha(
         # Only one request is sent, so that an administrator who overrules it wins.
         if ha and not is_requested and ha.wanted != goal and ha.would_obey(goal):
             if runs:
-                change.run(HA_MANAGER, ["set", f"ct:{vm_id}", "--state", "started"])
+                change.run(HA_MANAGER, vm_id, ["set", f"ct:{vm_id}", "--state", "started"])
             else:
-                change.run(HA_MANAGER, ["crm-command", "stop", f"ct:{vm_id}", str(timeout)])
+                change.run(HA_MANAGER, vm_id, ["crm-command", "stop", f"ct:{vm_id}", str(timeout)])
             is_requested = True
         change.set_busy(False)
     state = f"state {ha.state}" if ha else "not managed"
@@ -944,7 +945,7 @@ def roll_back_under_ha(change: Change, ha: HAState, snapshot_name: str) -> None:
             change.repairs.append(f"ha-manager set ct:{vm_id} --state started")
             now = change.read(ha_state, vm_id)
             # HA would fail to start a locked container, unless it has given up already.
-            if not change.fetch_now()[vm_id].conf.lock or (now and now.state == "error"):
+            if not change.fetch_now(vm_id).conf.lock or (now and now.state == "error"):
                 settle_through_ha(change, vm_id, runs=True)
                 change.repairs.clear()
 
@@ -996,7 +997,7 @@ class Change:
         self.vm_id = vm_id
         self.before = before  # the container and, for a clone, the new one
         self.ct = before[vm_id]
-        self.node = self.ct.node  # it follows a container that migrates
+        self.nodes = {ct.vm_id: ct.node for ct in before.values()}  # where each was last seen
         self.set_busy = set_busy  # tells the queue that a command begins, or that it only waits
         self.steps: list[Step] = []  # the commands that were started and not undone
         self.warnings: list[str] = []
@@ -1005,6 +1006,10 @@ class Change:
     @property
     def has_begun(self) -> bool:
         return bool(self.steps)
+
+    @property
+    def node(self) -> Node:
+        return self.nodes[self.vm_id]
 
     def warn(self, text: str) -> None:
         self.warnings.append(text)
@@ -1015,23 +1020,24 @@ class Change:
         for name, value in options.items():
             if value is not None:
                 words += [f"--{name}", int(value) if isinstance(value, bool) else value]
-        return self.run(command, [str(word) for word in words])
+        return self.run(command, vm_id or self.vm_id, [str(word) for word in words])
 
     def run(
         self,
         command: Command,
+        vm_id: int,
         arguments: list[str],
         verify: Callable[[Step], str | None] | None = None,
     ) -> Step:
-        """Run a command on the container's node, however long it takes; raise if it fails.
+        """Run a command on a container's node, however long it takes; raise if it fails.
 
         For a command whose exit status proves nothing, `verify` returns the error, or None.
         """
         if self.has_begun:  # during an outage, the command would fail
-            self.read(require_writable_cluster, self.node)
+            self.read(lambda: require_writable_cluster(self.locate(vm_id)))
         self.set_busy(True)
         try:
-            step = run_on(self.node, command, arguments)
+            step = run_on(self.nodes[vm_id], command, arguments)
         except ResultUnknown:
             self.steps.append(Step(command, [*command.name.split(), *arguments], None, "", ""))
             raise
@@ -1060,15 +1066,15 @@ class Change:
                 last_error = error
         raise last_error
 
-    def fetch_now(self) -> Containers:
-        """Return its containers as they are now."""
+    def locate(self, vm_id: int) -> Node:
+        """Return a container's node. A source may migrate, and its clone stays where it is."""
+        with suppress(NoSuchContainer):
+            self.nodes[vm_id] = find(vm_id).node
+        return self.nodes[vm_id]
 
-        def fetch() -> Containers:
-            with suppress(NoSuchContainer):
-                self.node = find(self.vm_id).node
-            return fetch_containers(self.node, list(self.before))
-
-        return self.read(fetch)
+    def fetch_now(self, vm_id: int) -> Container:
+        """Return one of its containers as it is now."""
+        return self.read(lambda: fetch_container(self.locate(vm_id), vm_id))
 
     def apply(self, endpoint: Callable[..., Cloned | None], parameters: JSON) -> Result:
         try:
@@ -1090,8 +1096,8 @@ class Change:
         """Return the containers that its commands may have changed; none if they cannot be read."""
         if self.has_begun:
             with suppress(ApiError):
-                now = self.fetch_now()
-                return now if self.may_have_cloned() else {self.vm_id: now[self.vm_id]}
+                vm_ids = self.before if self.may_have_cloned() else [self.vm_id]
+                return {vm_id: self.fetch_now(vm_id) for vm_id in vm_ids}
         return {}
 
     def conclude(self, error: ApiError) -> Result:
@@ -1124,7 +1130,7 @@ class Change:
                 if name.startswith(TEMPORARY_SNAPSHOT):
                     deletions.append(f"pct delsnapshot {vm_id} {name}")
             # pct removes a failed clone, but not from its pool. The next such id would be in it.
-            if not ct.text and (pool := pools_to_show().get(vm_id)):
+            if vm_id != self.vm_id and not ct.text and (pool := pools_to_show().get(vm_id)):
                 deletions.append(f"pveum pool modify {pool} --vms {vm_id} --delete 1")
         sentences = [step.command.aftermath for step in self.steps if step.error is not None]
         if commands := dict.fromkeys([*unlocks, *deletions, *self.repairs]):
@@ -1210,7 +1216,7 @@ def carry_out(operation: Operation) -> Result:
             raise ApiError(503, f"The cluster has no quorum; {still_possible}")
         if "new_vm_id" in route.parameters and not operation.clone_id:
             operations.reserve_id(operation, free_ids())
-        before = fetch_containers(node, operation.vm_ids)
+        before = {each: fetch_container(node, each) for each in operation.vm_ids}
         refuse_if_replaced(before[vm_id], operation)
         records.confirm_begun(operation)
     except ApiError as error:
@@ -1738,9 +1744,10 @@ STORAGE_REFUSAL = any_of(
     r"feature for '[^']*' is not available|content type 'rootdir' is not available",
     r"can't resize this image format|btrfs quotas are currently not supported",
 )
-BACKUP_RUNS = r"^CT is locked \(backup\)$"
+MIGRATED = r"^Configuration file '[^']*' does not exist$"  # pct had waited for a migration
+OTHER_TASK = any_of(r"^CT is locked \((backup|migrate)\)$", MIGRATED)
 ID_IN_USE = r"(CT|VM) \d+ already exists on node"
-NOT_CLONED = any_of(BACKUP_RUNS, ID_IN_USE)
+NOT_CLONED = any_of(OTHER_TASK, ID_IN_USE)
 MIGRATION_LOCK = r"^can't lock file '[^']*/pve-migrate-"  # a replication holds it, too
 NO_WORKER = "start(ing)? worker failed"  # pct could not fork its task (PVE::RESTEnvironment)
 NO_PID = "unable to get PID for CT|pid fd$"  # after a start: the container ran, and has exited
@@ -1783,18 +1790,18 @@ SET = Command("pct set", any_of(EARLY_CHECK, NO_PID), ALWAYS)
 # This changes the cgroup first and the configuration last, so its work may not show.
 SET_LIVE = Command("pct set", any_of(EARLY_CHECK, NO_PID))
 RESIZE = Command("pct resize", EARLY_CHECK, any_of(STORAGE_REFUSAL, NO_WORKER))
-# The next five take the lock or make checks again after they have done something. A backup cannot
-# begin in between, because they have locked the container by then.
+# The next five take the lock or make checks again after they have done something. A backup or a
+# migration cannot begin in between, because they have locked the container by then.
 SNAPSHOT = Command(
     "pct snapshot",
-    BACKUP_RUNS,
+    OTHER_TASK,
     ALWAYS,
     locks=("snapshot", "snapshot-delete"),
     aftermath="If an incomplete snapshot remains, delete it with pct's option --force 1.",
 )
 DELSNAPSHOT = Command(
     "pct delsnapshot",
-    BACKUP_RUNS,
+    OTHER_TASK,
     ALWAYS,
     locks=("snapshot-delete",),
     aftermath="The snapshot may be deleted on some volumes. Fix the cause before you delete it"
@@ -1802,13 +1809,13 @@ DELSNAPSHOT = Command(
 )
 CLONE = Command(
     "pct clone",
-    BACKUP_RUNS,
+    OTHER_TASK,
     any_of(EARLY_CHECK, ID_IN_USE, STORAGE_REFUSAL),
     locks=("disk", "create"),
 )
 ROLLBACK = Command(
     "pct rollback",
-    MIGRATION_LOCK,
+    any_of(MIGRATION_LOCK, MIGRATED),
     any_of(EARLY_CHECK, STORAGE_AWAY, NO_WORKER),
     locks=("rollback",),
     aftermath="Some volumes may be rolled back already. Fix the cause before another rollback.",
@@ -2112,21 +2119,17 @@ def require_writable_cluster(node: Node) -> None:
         raise ApiError(503, "The cluster has no quorum")
 
 
-def fetch_containers(node: Node, vm_ids: list[int]) -> Containers:
-    """Return containers as they are now on their node, and whether they run."""
-    containers = {}
-    for vm_id in vm_ids:
-        path = pve_path(f"nodes/{node.name}/lxc/{vm_id}.conf")
-        for _ in attempts(2):
-            files = [path, UNIX_SOCKETS, *pid_count_files(vm_id)]
-            text, sockets, *counts = fetch_files(node, files)
-            if text or guests().get(vm_id) != Guest(node.name, "lxc"):
-                break
-        # pct goes by LXC's command socket, which a start opens before it creates the cgroup.
-        has_socket = f" @/var/lib/lxc/{vm_id}/command\n" in (sockets or "")
-        has_processes = pid_count(counts) > 0
-        containers[vm_id] = Container(vm_id, node, text, has_socket or has_processes, has_processes)
-    return containers
+def fetch_container(node: Node, vm_id: int) -> Container:
+    """Return a container as it is now on its node, and whether it runs."""
+    files = [pve_path(f"nodes/{node.name}/lxc/{vm_id}.conf"), UNIX_SOCKETS, *pid_count_files(vm_id)]
+    for _ in attempts(2):
+        text, sockets, *counts = fetch_files(node, files)
+        if text or guests().get(vm_id) != Guest(node.name, "lxc"):
+            break
+    # pct goes by LXC's command socket, which a start opens before it creates the cgroup.
+    has_socket = f" @/var/lib/lxc/{vm_id}/command\n" in (sockets or "")
+    has_processes = pid_count(counts) > 0
+    return Container(vm_id, node, text, has_socket or has_processes, has_processes)
 
 
 class ThinSpace(NamedTuple):
@@ -2891,7 +2894,7 @@ class HAState(NamedTuple):
 
 
 class Container:
-    """A container's configuration at one moment. Only `fetch_containers` finds out if it runs."""
+    """A container's configuration at one moment. Only `fetch_container` finds out if it runs."""
 
     def __init__(
         self,

@@ -5393,20 +5393,40 @@ def test_at_most_four_status_reads_of_one_node_run_at_once(start):
     assert [request.result().status for request in requests] == [200] * 6
 
 
-@pytest.mark.parametrize("kind", ["set", "start"])
+@pytest.mark.parametrize("kind", ["set", "start", "snapshot", "delsnapshot", "rollback", "clone"])
 def test_a_container_that_migrates_as_its_change_begins_can_be_retried(cluster, kind):
     host = cluster.host
-    host.add(104)
+    host.add(104, snapshots=["old"], lock="migrate")
     stderr = "Configuration file 'nodes/pve1/lxc/104.conf' does not exist"
     host.inject(kind, 104, exit_status=2, stderr=stderr + "\n")
     with host.hold(kind, 104):
         request = cluster.background(change, cluster, kind)
         host.wait_until_held(kind, 104)
-        host.config_path(104).rename(host.config_path(104, "pve2"))
+        host.migrate(104, "pve2")
     assert_error(request.result(), 503, "nothing_done", details=stderr)
     host.clear_fault(kind, 104)
     assert change(cluster, kind).status == 200
-    assert len(host.changes("pve2")) == 1
+    assert host.changes("pve2")[0] == host.changes("pve1")[0]
+
+
+def test_a_clone_stays_on_its_node_if_its_source_migrates(cluster):
+    host = cluster.host
+    host.add(104)
+    with host.hold("set", 105):
+        request = cluster.background(change, cluster, "clone", ip="dhcp")
+        host.wait_until_held("set", 105)
+        host.migrate(104, "pve2")
+    assert_success(request.result(), CLONED, STARTED_CLONE)
+    assert (host.changes("pve1")[-1], host.calls("ssh")) == ("pct start 105", [])
+
+
+def test_a_temporary_snapshot_is_deleted_on_the_node_to_which_it_has_migrated(cluster):
+    host = cluster.host
+    host.add(104, running=True)
+    host.inject("clone", 104, stderr="Configuration file 'nodes/pve1/lxc/104.conf' does not exist")
+    response = clone_and_meanwhile(cluster, lambda: host.migrate(104, "pve2"))
+    assert_error(response, 503, "nothing_done", details=TEXT)
+    assert (host.snapshots(104), host.changes("pve2")) == ([], [Mentions("pct delsnapshot 104")])
 
 
 without_quorum = table("corosync", {"outvoted": True, "corosync is down": False})

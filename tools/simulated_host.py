@@ -260,6 +260,14 @@ class Host:
                 return path
         return self.pve / f"nodes/{node or self.name}/lxc/{vm_id}.conf"
 
+    def migrate(self, vm_id, node):
+        """End a migration: move the configuration to another node, and remove its lock."""
+        sections = self._sections(vm_id)
+        sections[""].pop("lock", None)
+        write_file(self.config_path(vm_id), commands.format_config(sections))
+        self.config_path(vm_id).rename(self.config_path(vm_id, node))
+        commands.write_vmlist(self.directory)
+
     def append_to_config(self, vm_id, *lines):
         path = self.config_path(vm_id)
         write_file(path, path.read_text("utf-8") + "".join(f"{line}\n" for line in lines))
