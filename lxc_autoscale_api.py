@@ -838,14 +838,14 @@ def set_power(change: Change, command: Command, vm_id: int, **options: Any) -> N
         if not settle_through_ha(change, vm_id, runs, options.get("timeout", 0)):
             change.warn(already)
         return
-    if is_settled(change.fetch_now(vm_id), runs):
+    if is_settled(change, vm_id, runs):
         change.warn(already)
         return
     try:
         step = change.pct(command, vm_id=vm_id, **options)
         wait_until(change, vm_id, runs, step)
     except ApiError as error:
-        if is_settled(change.fetch_now(vm_id), runs):  # somebody else was quicker
+        if is_settled(change, vm_id, runs):  # somebody else was quicker
             change.warn(error.message)
         elif re.search(NO_PID, error.message):  # an OCI image that runs a job
             message = f"VM {vm_id} started, and exited at once"
@@ -854,12 +854,26 @@ def set_power(change: Change, command: Command, vm_id: int, **options: Any) -> N
             raise
 
 
-def is_settled(ct: Container, runs: bool) -> bool:
+def is_settled(change: Change, vm_id: int, runs: bool) -> bool:
     """Return whether a container is in a state; raise if it is only stopped for a task."""
-    if not runs and not ct.runs and ct.conf.lock in ("backup", "migrate", "rollback"):
+    if runs:
+        return wait_out_start(change, vm_id).has_processes
+    ct = change.fetch_now(vm_id)
+    if not ct.runs and ct.conf.lock in ("backup", "migrate", "rollback"):
         reason = f"is locked ({ct.conf.lock}), and that task may start it again"
         raise ApiError(409, f"VM {ct.vm_id} {reason}; retry when the task has ended")
-    return ct.is_surely(runs)
+    return not ct.runs
+
+
+def wait_out_start(change: Change, vm_id: int) -> Container:
+    """Return a container when no start is under way, so that it runs its init or is stopped."""
+    seconds = config.proxmox.long_change_timeout_seconds
+    for _ in attempts(seconds, POLL_SECONDS):
+        ct = change.fetch_now(vm_id)
+        if not change.read(fetch_is_starting, ct):
+            return ct
+        change.set_busy(False)
+    raise ApiError(409, f"A start of VM {vm_id} is still under way after {seconds} s")
 
 
 def wait_until(change: Change, vm_id: int, runs: bool, step: Step) -> None:
@@ -868,11 +882,11 @@ def wait_until(change: Change, vm_id: int, runs: bool, step: Step) -> None:
         settle_through_ha(change, vm_id, runs, is_requested=True)
         return
     for _ in attempts(STATE_SECONDS, POLL_SECONDS):
-        if change.fetch_now(vm_id).runs == runs:
+        ct = wait_out_start(change, vm_id) if runs else change.fetch_now(vm_id)
+        if ct.runs == runs:
             return
     state = "not running" if runs else "still running"
-    message = f"pct exited 0, but VM {vm_id} is {state} after {STATE_SECONDS} s"
-    raise ApiError(500, message, step.printed)
+    raise ApiError(500, f"pct exited 0, but VM {vm_id} is {state}", step.printed)
 
 
 def settle_through_ha(
@@ -886,7 +900,9 @@ def settle_through_ha(
     for _ in attempts(HA_SECONDS + timeout, POLL_SECONDS):
         ha = change.read(ha_state, vm_id)  # None if HA has let go of the container
         ct = change.fetch_now(vm_id)
-        if ct.is_surely(runs) and (not ha or ha.rests_in(goal)):
+        is_there = ct.has_processes if runs else not ct.runs
+        # After a crash, HA seems to be at rest while it tries to start the container again.
+        if is_there and (not ha or ha.rests_in(goal)) and not change.read(fetch_is_starting, ct):
             return is_requested
         if ha and ha.state == "error":
             change.repairs.clear()  # HA accepts only the command that the error names
@@ -1074,7 +1090,10 @@ class Change:
 
     def fetch_now(self, vm_id: int) -> Container:
         """Return one of its containers as it is now."""
-        return self.read(lambda: fetch_container(self.locate(vm_id), vm_id))
+        ct = self.read(lambda: fetch_container(self.locate(vm_id), vm_id))
+        if not self.has_begun:  # what others do before the first command is not its work
+            self.before[vm_id] = ct
+        return ct
 
     def apply(self, endpoint: Callable[..., Cloned | None], parameters: JSON) -> Result:
         try:
@@ -2132,6 +2151,19 @@ def fetch_container(node: Node, vm_id: int) -> Container:
     return Container(vm_id, node, text, has_socket or has_processes, has_processes)
 
 
+def fetch_is_starting(ct: Container) -> bool:
+    """Return whether a container counts as running for pct, but its init does not run yet."""
+    if not ct.runs:
+        return False
+    if not ct.has_processes:  # its disks are being mounted, unless cgroup_dir is wrong
+        return os.path.isdir(f"{config.proxmox.cgroup_dir}/lxc")
+    (pids,) = fetch_files(ct.node, [f"{cgroup(ct.vm_id)}/ns/cgroup.procs"])
+    paths = [f"/proc/{pid}/status" for pid in (pids or "").split()[:100]]
+    # The processes are counted again, because the start may have failed since the first look.
+    *statuses, count, count_v1 = fetch_files(ct.node, [*paths, *pid_count_files(ct.vm_id)])
+    return LXC_START in map(name_if_pid_1, statuses) or not pid_count([count, count_v1])
+
+
 class ThinSpace(NamedTuple):
     used: float
     free: float  # that can still be written
@@ -2924,10 +2956,6 @@ class Container:
         lock = f" and locked ({self.conf.lock})" if self.conf.lock else ""
         return f"VM {self.vm_id} is {'running' if self.runs else 'stopped'}{lock}"
 
-    def is_surely(self, running: bool) -> bool:
-        """A start that is going to fail also has a command socket, so only processes prove one."""
-        return self.has_processes if running else not self.runs
-
     def refuse_if_locked(self, harmless: str | None = None) -> None:
         if self.conf.lock and self.conf.lock != harmless:
             raise ApiError(409, f"VM {self.vm_id} is locked ({self.conf.lock})")
@@ -3418,14 +3446,24 @@ def backup_succeeded(path: str, size: int, ended: float, name: str) -> bool:
 
 
 def init_of(vm_id: int) -> int | None:
-    """Return the host's pid of the process that has pid 1 inside a container."""
+    """Return the host's pid of a container's init, once that runs."""
     inside = f"{cgroup(vm_id)}/ns"
     # systemd moves itself into init.scope. Others stay, or move as OpenRC and Docker do.
     for group in ("init.scope", ".", "openrc", "init"):
         pids = (read_text(f"{inside}/{group}/cgroup.procs") or "").split()
         for pid in pids[:100]:  # init is among the first
-            if re.search(r"\nNSpid:\s+\d+\s+1\n", read_text(f"/proc/{pid}/status") or ""):
-                return int(pid)
+            if name := name_if_pid_1(read_text(f"/proc/{pid}/status")):
+                return None if name == LXC_START else int(pid)
+    return None
+
+
+LXC_START = "lxc-start"  # pid 1 for some seconds of a start, with the host's root directory
+
+
+def name_if_pid_1(status: str | None) -> str | None:
+    """Return a process's name from its /proc/PID/status, if it has pid 1 in a container."""
+    if status and re.search(r"\nNSpid:\s+\d+\s+1\n", status):
+        return status.partition("\n")[0].removeprefix("Name:\t")
     return None
 
 

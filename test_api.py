@@ -643,10 +643,48 @@ def test_power_requests_work_with_a_wrong_cgroup_dir(start, tmp_path):
     assert api.host.changes() == ["pct stop 104", "pct start 104"]
 
 
-def test_somebody_elses_start_that_has_no_processes_yet_is_no_success(api):
+def test_a_running_container_with_a_wrong_cgroup_dir_is_not_waited_for(start, tmp_path):
+    api = start(proxmox={"cgroup_dir": str(tmp_path)})
+    api.host.add(104, running=True)
+    assert_error(change(api, "start"), 409, "nothing_done", details=Mentions("already running"))
+
+
+def wait_until_it_only_waits(api):
+    """With `ONE_COMMAND`, another change gets its turn only when that of 104 runs no command."""
+    wait_for_states(api, ["running"])
+    api.host.add(106)
+    assert change(api, "set", 106).status == 200
+    assert operations(api)[0]["state"] == "running"
+
+
+ONE_COMMAND = {"proxmox": {"max_commands": 1}, "constants": {"SLOW_SECONDS": 600}}
+
+
+@table(
+    "works, data, commands",
+    {
+        "it works": (True, {"warnings": [Mentions("already running")]}, []),
+        "it fails": (False, None, ["pct start 104"]),
+    },
+)
+def test_a_start_waits_for_another_that_is_still_mounting_the_disks(start, works, data, commands):
+    api = start(**ONE_COMMAND)
     api.host.add(104)
     set_command_socket(api.host.directory, 104, True)
-    assert_error(change(api, "start"), 409, "nothing_done", details=Mentions("already running"))
+    request = api.background(change, api, "start")
+    wait_until_it_only_waits(api)
+    api.host.set_running(104, works)
+    assert_success(request.result(), "Started VM 104", data)
+    assert api.host.changes()[1:] == commands
+
+
+def test_a_start_does_not_wait_for_another_for_ever(start):
+    api = start(proxmox={"long_change_timeout_seconds": 1})
+    api.host.add(104)
+    set_command_socket(api.host.directory, 104, True)
+    assert change(api, "start", headers=ASYNC).status == 202
+    (row,) = wait_for_states(api, ["failed"])
+    assert (row["status"], row["outcome"], api.host.changes()) == (409, "nothing_done", [])
 
 
 def test_a_restart_by_ha_that_has_no_processes_yet_is_no_success(start):
@@ -657,14 +695,21 @@ def test_a_restart_by_ha_that_has_no_processes_yet_is_no_success(start):
     assert_error(change(api, "start"), 500, "nothing_done", error=Mentions("HA"))
 
 
-def test_a_failed_start_is_no_success_while_its_command_socket_is_still_open(api):
+@table("exit_status, outcome", {"pct fails": (255, "nothing_done"), "exit 0": (0, "incomplete")})
+def test_a_failed_start_is_no_success_while_its_command_socket_is_still_open(
+    start, exit_status, outcome
+):
+    api = start(proxmox={"max_commands": 1}, constants={"SLOW_SECONDS": 600, "STATE_SECONDS": 0})
     api.host.add(104)
-    api.host.inject("start", 104, stderr="startup for container '104' failed\n")
+    stderr = "startup for container '104' failed\n"
+    api.host.inject("start", 104, exit_status=exit_status, stderr=stderr)
     with api.host.hold("start", 104):
         request = api.background(change, api, "start")
         api.host.wait_until_held("start", 104)
         set_command_socket(api.host.directory, 104, True)
-    assert_error(request.result(), 500, "incomplete", details=Mentions("startup"))
+    wait_until_it_only_waits(api)
+    set_command_socket(api.host.directory, 104, False)
+    assert_error(request.result(), 500, outcome, details=Mentions("startup"))
 
 
 @table("placeholder", {"misspelt": "core", "not a parameter": "change", "optional": "units"})
@@ -6679,14 +6724,15 @@ def test_with_tls_other_plain_http_requests_are_sent_to_https(start, network, ce
     assert api.host.calls() == []
 
 
-# The usage of mount points, in a mount namespace
+# Starts and mount points, with a real init in namespaces of its own
 
 
 @pytest.fixture
 def run_container(mount_namespaces, tmp_path):
     """Start an init whose root is prepared by a shell script, and give it to a container.
 
-    In the script, `volume PATH` mounts a file system of 64 MB with 16 MB in use.
+    In the script, `volume PATH` mounts a file system of 64 MB with 16 MB in use. With
+    `is_starting`, pid 1 is lxc-start with the host's root until the returned function is called.
     """
     prelude = """
         volume() {
@@ -6696,19 +6742,63 @@ def run_container(mount_namespaces, tmp_path):
     """
     init = "import os, sys; os.chroot('.'); print(flush=True); sys.stdin.read()"
 
-    def run_init(host, script, vm_id=104, **settings):
+    (tmp_path / "lxc-start").symlink_to(shutil.which("sh"))
+
+    def run_init(host, script, vm_id=104, is_starting=False, **settings):
         (root := tmp_path / f"root-{vm_id}").mkdir()
-        script = f'set -e; {prelude}\n{script}\nexec "$@"'
-        command = ["unshare", "-rmpf", "sh", "-c", script, "sh", PYTHON, "-ISc", init]
-        pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
-        parent = stack.enter_context(subprocess.Popen(command, cwd=root, **pipes))
+        script = f'set -e; {prelude}\n{script}\necho; read go; exec "$@"'
+        lxc_start = [tmp_path / "lxc-start", "-c", script, "sh", PYTHON, "-ISc", init]
+        pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "bufsize": 0}
+        parent = subprocess.Popen(["unshare", "-rmpf", *lxc_start], cwd=root, **pipes)
+        stack.enter_context(parent)
         assert parent.stdout.readline()
         host.add(vm_id, running=True, **settings)
-        procs = host.cgroup(vm_id) / "ns/init.scope/cgroup.procs"
-        procs.write_text(f"{children_of(parent.pid)[0]}\n")
+        (host.cgroup(vm_id) / "ns/cgroup.procs").write_text(f"{children_of(parent.pid)[0]}\n")
+
+        def execute_init():
+            parent.stdin.write(b"\n")
+            assert parent.stdout.readline()
+            return parent
+
+        return execute_init if is_starting else execute_init()
 
     with contextlib.ExitStack() as stack:
         yield run_init
+
+
+@on_both_nodes
+@table("ha", {"without HA": None, "under HA": "started"})
+def test_a_start_waits_until_init_runs(start, run_container, node, ha):
+    api = start(nodes=NODES, **ONE_COMMAND)
+    execute_init = run_container(api.host, "", is_starting=True, node=node, ha=ha)
+    request = api.background(change, api, "start")
+    wait_until_it_only_waits(api)
+    execute_init()
+    assert_success(request.result(), "Started VM 104", {"warnings": [Mentions("already running")]})
+
+
+@on_both_nodes
+@table("ha, status", {"without HA": (None, 500), "under HA": ("started", 409)})
+def test_a_start_that_finds_no_init_is_not_already_running(start, run_container, node, ha, status):
+    api = start(nodes=NODES, **ONE_COMMAND)
+    run_container(api.host, "", is_starting=True, node=node, ha=ha)
+    api.host.inject("start", 104, stderr="startup for container '104' failed\n")
+    request = api.background(change, api, "start")
+    wait_until_it_only_waits(api)
+    api.host.set_running(104, False)
+    if ha:
+        api.host.set_ha(104, ("started", "error"))
+    response = request.result()
+    assert (response.status, response.body["outcome"]) == (status, "nothing_done")
+    assert "already" not in json.dumps(response.body)
+
+
+def test_a_container_that_is_starting_does_not_show_the_hosts_mounts(start, run_container):
+    api = start(constants={"VOLUME_SECONDS": 60})
+    execute_init = run_container(api.host, "volume proc", is_starting=True, mp0=volume_at("/proc"))
+    assert mount_points(api)[0]["used"] is None
+    execute_init()
+    assert mount_points(api)[0]["used"] == 0.02
 
 
 def volume_at(path):
