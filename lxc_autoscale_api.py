@@ -57,6 +57,7 @@ from dataclasses import dataclass, field, fields, is_dataclass, replace
 from enum import Enum, auto
 from functools import cached_property, lru_cache, partial, wraps
 from glob import glob
+from heapq import heappop, heappush
 from http.server import ThreadingHTTPServer
 from itertools import accumulate
 from operator import attrgetter
@@ -2415,7 +2416,7 @@ def show_config(vm_id: int) -> Success[ContainerConfig]:
 
 @endpoint("GET", "/snapshot/list")
 def list_snapshots(vm_id: int) -> Success[list[Snapshot]]:
-    """List a container's snapshots, oldest first."""
+    """List a container's snapshots, oldest first, and never one before its parent."""
     rows = []
     for name, snapshot in find(vm_id).snapshots().items():
         taken = to_int(snapshot.values.get("snaptime"))
@@ -2428,7 +2429,22 @@ def list_snapshots(vm_id: int) -> Success[list[Snapshot]]:
         )
         rows.append(row)
     rows.sort(key=lambda row: (row["timestamp"] or "", row["name"]))
-    return Success(f"Found {len(rows)} snapshots for VM {vm_id}", rows)
+    return Success(f"Found {len(rows)} snapshots for VM {vm_id}", parents_first(rows))
+
+
+def parents_first(rows: list[Snapshot]) -> list[Snapshot]:
+    """Move each snapshot behind its parent: times have whole seconds, and a clock may be wrong."""
+    names = {row["name"] for row in rows}
+    children: dict[str | None, list[int]] = defaultdict(list)
+    for index, row in enumerate(rows):
+        children[row["parent"] if row["parent"] in names else None].append(index)
+    ordered, ready = [], children.pop(None, [])
+    while ready:
+        ordered.append(rows[heappop(ready)])
+        for index in children.pop(ordered[-1]["name"], []):
+            heappush(ready, index)
+    in_cycles = sorted(index for indexes in children.values() for index in indexes)
+    return ordered + [rows[index] for index in in_cycles]
 
 
 @endpoint("GET", "/resource/cluster/status", for_pool_keys="all")

@@ -1097,6 +1097,26 @@ def test_snapshots_are_listed_oldest_first_with_their_state(api):
     ]
 
 
+# Each snapshot is a name, its parent and its time. The rows are in the expected order.
+@table(
+    "snapshots",
+    {
+        "within one second": [("s8", "", 5), ("s9", "s8", 5), ("s10", "s9", 5)],
+        "a clock that was behind": [("c", "", 5), ("b", "c", 6), ("a", "b", 1)],
+        "two branches": [("d", "", 1), ("c", "d", 2), ("b", "d", 3), ("a", "c", 4)],
+        "branches and a wrong clock": [("d", "", 2), ("c", "d", 3), ("b", "d", 4), ("a", "b", 1)],
+        "a parent that is gone": [("b", "gone", 1), ("a", "", 2)],
+        "a cycle, after editing by hand": [("c", "", 3), ("b", "b", 1), ("a", "b", 2)],
+    },
+)  # fmt: skip
+def test_a_snapshot_is_listed_after_its_parent(api, snapshots):
+    api.host.add(104)
+    for name, parent, taken in sorted(snapshots):
+        api.host.append_to_config(104, "", f"[{name}]", f"parent: {parent}", f"snaptime: {taken}")
+    listed = get_data(api, "/snapshot/list?vm_id=104")
+    assert [row["name"] for row in listed] == [name for name, _, _ in snapshots]
+
+
 def test_a_snapshot_name_cannot_be_used_twice(api):
     api.host.add(104, snapshots=["new"])
     said = "snapshot name 'new' already used"
@@ -6906,10 +6926,10 @@ MAY_USE = {
 # Imports that cannot start a process or change a file, so all of their names may be used.
 HARMLESS_MODULES = {
     "__future__", "argparse", "bisect", "collections", "collections.abc", "concurrent.futures",
-    "contextlib", "dataclasses", "enum", "errno", "functools", "glob", "hashlib", "hmac",
-    "http.client", "http.server", "ipaddress", "itertools", "json", "logging", "math", "queue",
-    "re", "select", "socket", "socketserver", "ssl", "sys", "threading", "time", "types", "typing",
-    "urllib.parse",
+    "contextlib", "dataclasses", "enum", "errno", "functools", "glob", "hashlib", "heapq",
+    "hmac", "http.client", "http.server", "ipaddress", "itertools", "json", "logging", "math",
+    "queue", "re", "select", "socket", "socketserver", "ssl", "sys", "threading", "time", "types",
+    "typing", "urllib.parse",
 }  # fmt: skip
 
 
