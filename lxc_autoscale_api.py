@@ -3322,31 +3322,42 @@ def observe(containers: list[Container], measure: bool = True) -> list[Observati
             measured = read_cgroup(ct.vm_id, pids, traffic.get(ct.vm_id))
             usage = Usage._make(old if new is None else new for new, old in zip(measured, usage))
         observations.append(Observation(ct, volumes, runs, usage, last_backup(ct)))
-    if measure:
-        measure_volumes([seen for seen in observations if seen.runs and seen.ct.node.local])
+    with_volumes = [seen for seen in observations if seen.volumes and seen.runs]
+    if measure and with_volumes:
+        measure_volumes(with_volumes)
     return observations
 
 
-volume_threads = ThreadPoolExecutor(10000, "volumes")  # it starts one only if none is idle
 measuring_lock = threading.Lock()
-# The unfinished measurements and their deadlines, by the pid of a container's init and its volume.
-measuring: dict[tuple[int, Volume], tuple[Future[Volume], float]] = {}
+Measurement = tuple["Future[Volume]", float]  # and its deadline
+# The unfinished measurements, by the pid of a container's init and its volume.
+measuring: dict[tuple[int, Volume], Measurement] = {}
 
 
 def measure_volumes(observations: list[Observation]) -> None:
     """Fill in the usage of volumes. Each that hangs keeps one thread, and is waited for once."""
+    threads = ThreadPoolExecutor(10000, "volumes")  # it starts one only if none is idle
     jobs = []
-    for seen in observations:
-        if seen.volumes and (pid := init_of(seen.ct.vm_id)):
-            for index, volume in enumerate(seen.volumes):
-                with measuring_lock, suppress(RuntimeError):  # the host's thread limit is reached
-                    if (pid, volume) not in measuring:
-                        job = volume_threads.submit(measure_volume, pid, volume)
-                        measuring[pid, volume] = job, time.monotonic() + VOLUME_SECONDS
-                    jobs.append((seen.volumes, index, *measuring[pid, volume]))
+    with suppress(RuntimeError):  # the host's thread limit is reached
+        for seen in observations:
+            if seen.ct.node.local and (pid := init_of(seen.ct.vm_id)):
+                for index, volume in enumerate(seen.volumes):
+                    jobs.append((seen.volumes, index, *start_measuring(threads, pid, volume)))
+    threads.shutdown(wait=False)  # each ends when it has nothing left to do
     for volumes, index, job, deadline in jobs:
         with suppress(FutureTimeout, OSError):
             volumes[index] = job.result(max(0, deadline - time.monotonic()))
+
+
+def start_measuring(threads: ThreadPoolExecutor, pid: int, volume: Volume) -> Measurement:
+    with measuring_lock:
+        if unfinished := measuring.get((pid, volume)):
+            return unfinished
+        job = threads.submit(measure_volume, pid, volume)
+        measurement = measuring[pid, volume] = job, time.monotonic() + VOLUME_SECONDS
+    with suppress(FutureTimeout):  # a healthy volume leaves its thread free for the next one
+        job.exception(timeout=0.002)
+    return measurement
 
 
 def measure_volume(pid: int, volume: Volume) -> Volume:
@@ -3357,12 +3368,14 @@ def measure_volume(pid: int, volume: Volume) -> Volume:
     fds: list[int] = []
     try:
         fds.append(os.open(f"/proc/{pid}/root", os.O_PATH))
+        mounts = set()
         for name in filter(None, (volume.path or "").split("/")):
-            fds.append(os.open(name, os.O_PATH | os.O_DIRECTORY | os.O_NOFOLLOW, dir_fd=fds[-1]))
-        mounts = {counter(read_text(f"/proc/self/fdinfo/{fd}"), "mnt_id:") for fd in fds[-2:]}
+            fds.append(os.open(name, os.O_PATH | os.O_DIRECTORY | os.O_NOFOLLOW, dir_fd=fds[0]))
+            mounts = {counter(read_text(f"/proc/self/fdinfo/{fd}"), "mnt_id:") for fd in fds}
+            os.close(fds.pop(0))  # if the volume hangs, its parent must not stay busy
         if len(mounts) < 2:  # it is on the same mount as its parent directory
             return volume
-        stat = os.statvfs(fds[-1])
+        stat = os.statvfs(fds[0])
         used = (stat.f_blocks - stat.f_bfree) * stat.f_frsize
         return volume._replace(used=used, available=stat.f_bavail * stat.f_frsize)
     finally:

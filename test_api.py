@@ -317,6 +317,10 @@ def reload_with(api, **sections):
     wait_until(lambda: api.log().count(" INFO reloaded ") > reloads)
 
 
+def count_threads(api):
+    return len(os.listdir(f"/proc/{api.process.pid}/task"))
+
+
 def fingerprint(key):
     return hashlib.sha256(key.encode()).hexdigest()[:8]
 
@@ -4602,7 +4606,7 @@ def test_queued_changes_have_no_threads(api):
     api.host.add(104)
     with api.host.hold("set", 104):
         assert {change(api, "set", headers=ASYNC).status for _ in range(100)} == {202}
-        assert len(os.listdir(f"/proc/{api.process.pid}/task")) < 50
+        assert count_threads(api) < 50
         api.stop(signal.SIGKILL)
 
 
@@ -6880,21 +6884,45 @@ def test_a_misleading_path_never_gives_the_figures_of_another_file_system(start,
     wait_until(lambda: metrics(api)["process_open_fds"] < 15)
 
 
-@pytest.mark.skipif(not os.access("/dev/fuse", os.R_OK | os.W_OK), reason="needs /dev/fuse")
-def test_a_storage_that_hangs_costs_one_thread_and_no_other_figures(api, run_container):
-    """Nobody answers the requests of this FUSE mount."""
-    options = "fd=7,rootmode=40000,user_id=0,group_id=0"
-    script = f"volume data; mkdir nas; exec 7<>/dev/fuse; mount -i -t fuse -o {options} none nas"
-    if run(
-        ["unshare", "-rm", "sh", "-c", f"mount -i -t fuse -o {options} none /tmp 7<>/dev/fuse"]
-    ).returncode:
+@pytest.fixture
+def dead_nas(mount_namespaces):
+    """A line for the script of `run_container`. Nobody answers the requests of this FUSE mount."""
+    mount = "exec 7<>/dev/fuse; mount -i -t fuse -o fd=7,rootmode=40000,user_id=0,group_id=0 none"
+    if run(["unshare", "-rm", "sh", "-c", f"{mount} /tmp"]).returncode:
         pytest.skip("needs FUSE in a user namespace")
+    return f"mkdir nas; {mount} nas"
+
+
+def test_scrapes_of_healthy_volumes_leave_no_threads(start, run_container):
+    api = start(constants={"VOLUME_SECONDS": 60})
+    script = "for name in $(seq 100); do mkdir $name; mount -t tmpfs none $name; done"
+    run_container(api.host, script, **{f"mp{n}": volume_at(f"/{n}") for n in range(1, 101)})
+    for _ in range(20):
+        assert len(samples_of(api, "container_mountpoint_usage_bytes")) == 100
+    wait_until(lambda: count_threads(api) < 20)
+
+
+@pytest.mark.parametrize("path", ["/nas", "/nas/inside"])
+def test_a_storage_that_hangs_does_not_keep_the_root_disk_busy(api, run_container, dead_nas, path):
+    run_container(api.host, dead_nas, mp0=volume_at(path))
+    assert mount_points(api)[0]["used"] is None
+
+    def open_directories():
+        with contextlib.suppress(FileNotFoundError):
+            targets = map(os.readlink, Path(f"/proc/{api.process.pid}/fd").iterdir())
+            return [os.path.basename(target) for target in targets if "/root-104" in target]
+
+    wait_until(lambda: open_directories() == ["nas"])
+
+
+def test_a_storage_that_hangs_costs_one_thread_and_no_other_figures(api, run_container, dead_nas):
+    script = f"volume data; {dead_nas}"
     run_container(api.host, script, mp0=volume_at("/nas"), mp1=volume_at("/data"))
     run_container(api.host, "volume data", vm_id=105, mp0=volume_at("/data"))
     wait_until(lambda: len(samples_of(api, "container_mountpoint_usage_bytes")) == 2)
     for _ in range(60):
         assert mount_points(api)[0]["used"] is None
-    assert len(os.listdir(f"/proc/{api.process.pid}/task")) < 40
+    assert count_threads(api) < 40
 
 
 # The API's description of itself, and the README
