@@ -126,6 +126,7 @@ MIB = 1 << 20
 GIB = 1 << 30
 PERCENT = 0.01
 T = TypeVar("T")
+Function = TypeVar("Function", bound=Callable[..., Any])
 JSON = dict[str, Any]  # a JSON object
 IPAddress = Union[ipaddress.IPv4Address, ipaddress.IPv6Address]
 Headers = dict[str, str]  # those of a request have lowercase names
@@ -203,19 +204,33 @@ UNKNOWN: Final = "unknown"  # it may have been done, or may still go on
 
 # Endpoints that change a container
 #
-# To add one, write a function below an @endpoint with its path and its success message. Give each
+# To add one, write a function below an @Endpoint with its path and its success message. Give each
 # new parameter a rule in PARAMETERS, and declare each new command as a Command.
 
 
-def check_change(vm_id: int) -> None:
-    """Refuse a change that the `containers` section of the configuration forbids."""
+def check_change(route: Endpoint, parameters: JSON) -> None:
+    """Refuse a change that the `containers` section of the configuration forbids.
+
+    Every change passes here on its arrival, and again when its turn comes.
+    """
     rules = config.containers
-    if vm_id in rules.protected:
-        raise ApiError(403, f"VM {vm_id} is protected (containers.protected)")
-    if vm_id in rules.clone_only:
-        raise ApiError(403, f"VM {vm_id} may only be cloned (containers.clone_only)")
-    if rules.allowed and vm_id not in rules.allowed:
-        raise ApiError(403, f"VM {vm_id} may not be changed: it is not in containers.allowed")
+    for name in "vm_id", "new_vm_id":
+        vm_id = parameters.get(name)
+        if vm_id in rules.protected:
+            raise ApiError(403, f"VM {vm_id} is protected (containers.protected)")
+        if vm_id in rules.clone_only:
+            is_source = route.call is clone and name == "vm_id"
+            if not is_source:
+                raise ApiError(403, f"VM {vm_id} may only be cloned (containers.clone_only)")
+        elif vm_id and rules.allowed and vm_id not in rules.allowed:
+            raise ApiError(403, f"VM {vm_id} may not be changed: it is not in containers.allowed")
+    for name, limit, setting in (
+        ("cores", rules.max_cores, "max_cores"),
+        ("memory", rules.max_memory_mb, "max_memory_mb"),
+        ("swap", rules.max_memory_mb, "max_memory_mb"),
+    ):
+        if parameters.get(name, 0) > limit:
+            raise ApiError(400, f"Invalid {name}: at most {limit} (containers.{setting})")
 
 
 # What a pool key may reach: the member of its pool that `vm_id` names, and nothing without that
@@ -224,86 +239,39 @@ PoolAccess = Literal["member", "selection", "all"]
 Resource = Literal["cpu", "ram", "storage"]
 
 
-class Endpoint(NamedTuple):
+@dataclass
+class Endpoint:
+    """Decorates the function for a path, whose parameters and docstring become the API's."""
+
     method: Literal["GET", "POST", "DELETE"]
     path: str
-    call: Callable[..., Any]
-    parameters: dict[str, bool]  # names, and whether each is required
-    summary: str
-    for_pool_keys: PoolAccess
-    # The rest is for endpoints that change a container.
-    success: str  # the message of a success; it may name required parameters
-    check: Callable[[JSON], None]  # called on arrival, and again when its turn comes
-    scales: Resource | None  # for /metrics; scaling gets the short timeout
-    is_heavy: bool  # heavy changes share three quarters of proxmox.max_commands
-    needs_quorum: bool
+    success: str = ""  # the message of a change that succeeded; it may name required parameters
+    for_pool_keys: PoolAccess = "member"
+    scales: Resource | None = None  # for /metrics; scaling gets the short timeout
+    is_heavy: bool = False  # heavy changes share three quarters of proxmox.max_commands
+    needs_quorum: bool = True
 
-
-ENDPOINTS: dict[str, Endpoint] = {}
-
-
-def endpoint(
-    method: Literal["GET", "POST", "DELETE"],
-    path: str,
-    success: str = "",
-    for_pool_keys: PoolAccess = "member",
-    check: Callable[..., None] = check_change,
-    scales: Resource | None = None,
-    is_heavy: bool = False,
-    needs_quorum: bool = True,
-) -> Callable[[T], T]:
-    """Register a function for a path. Its parameters are the request's, its docstring is shown."""
-
-    def register(function: Any) -> Any:
-        names = {
+    def __call__(self, function: Function) -> Function:
+        self.call: Callable[..., Any] = function
+        self.summary = (function.__doc__ or "").partition("\n")[0]
+        self.parameters = {  # names, and whether each is required
             name: value.default is value.empty
             for name, value in inspect.signature(function).parameters.items()
             if name != "change" and value.kind != value.KEYWORD_ONLY  # these are not the client's
         }
         # A wrong name must fail now, and not after a container has been changed.
         # new_vm_id is optional, but by then the daemon has chosen one.
-        success.format(**{name: 0 for name in names if names[name] or name == "new_vm_id"})
-        checked = set(inspect.signature(check).parameters)
-        if method != "GET" and checked - names.keys():
-            raise TypeError(f"{path} lacks parameters of its check: {checked - names.keys()}")
-
-        def run_check(parameters: JSON) -> None:
-            check(**{name: parameters[name] for name in checked & parameters.keys()})
-
-        summary = function.__doc__.partition("\n")[0]
-        new = Endpoint(
-            method,
-            path,
-            function,
-            names,
-            summary,
-            for_pool_keys=for_pool_keys,
-            success=success,
-            check=run_check,
-            scales=scales,
-            is_heavy=is_heavy,
-            needs_quorum=needs_quorum,
-        )
-        ENDPOINTS[path] = new
-        ENDPOINTS[path.replace("/resource/vm/", "/resource/lxc/")] = new
+        known = [name for name, needed in self.parameters.items() if needed or name == "new_vm_id"]
+        self.success.format(**dict.fromkeys(known))
+        ENDPOINTS[self.path] = self
+        ENDPOINTS[self.path.replace("/resource/vm/", "/resource/lxc/")] = self
         return function
 
-    return register
+
+ENDPOINTS: dict[str, Endpoint] = {}
 
 
-def check_cores(vm_id: int, cores: int) -> None:
-    check_change(vm_id)
-    if cores > (limit := config.containers.max_cores):
-        raise ApiError(400, f"Invalid cores: at most {limit} (containers.max_cores)")
-
-
-@endpoint(
-    "POST",
-    "/scale/cores",
-    "CPU cores set to {cores} for VM {vm_id}",
-    check=check_cores,
-    scales="cpu",
-)
+@Endpoint("POST", "/scale/cores", "CPU cores set to {cores} for VM {vm_id}", scales="cpu")
 def set_cores(change: Change, vm_id: int, cores: int) -> None:
     """Set a container's number of CPU cores."""
     cpulimit, node_cpus = change.ct.conf.cpulimit, cpus_of(change.node)
@@ -315,20 +283,7 @@ def set_cores(change: Change, vm_id: int, cores: int) -> None:
     warn_of_raw_lines(change, "cpuset.cpus")
 
 
-def check_memory(vm_id: int, memory: int, swap: int = 0) -> None:
-    check_change(vm_id)
-    for name, size in ("memory", memory), ("swap", swap):
-        if size > (limit := config.containers.max_memory_mb):
-            raise ApiError(400, f"Invalid {name}: at most {limit} (containers.max_memory_mb)")
-
-
-@endpoint(
-    "POST",
-    "/scale/ram",
-    "Memory set to {memory} MB for VM {vm_id}",
-    check=check_memory,
-    scales="ram",
-)
+@Endpoint("POST", "/scale/ram", "Memory set to {memory} MB for VM {vm_id}", scales="ram")
 def set_memory(change: Change, vm_id: int, memory: int, swap: int | None = None) -> None:
     """Set a container's memory limit and optionally its swap, in MB."""
     refuse_to_kill(change.ct, memory * MIB, None if swap is None else swap * MIB)
@@ -383,7 +338,7 @@ def refuse_to_kill(ct: Container, memory: int, swap: int | None) -> None:
     raise ApiError(409, f"{cause}; with {limits}, the kernel would kill its processes")
 
 
-@endpoint(
+@Endpoint(
     "POST",
     "/scale/storage/increase",
     "Storage increased by {disk_size} GB for VM {vm_id}",
@@ -447,7 +402,7 @@ def verify_resize(change: Change, disk: str, wanted: int, step: Step) -> str | N
     return f"The volume {disk} of VM {vm_id} has grown, but its file system has not"
 
 
-@endpoint(
+@Endpoint(
     "POST",
     "/snapshot/create",
     "Snapshot '{snapshot_name}' created for VM {vm_id}",
@@ -458,7 +413,7 @@ def create_snapshot(change: Change, vm_id: int, snapshot_name: str, description:
     change.pct(SNAPSHOT, snapshot_name, description=description or None)
 
 
-@endpoint(
+@Endpoint(
     "POST",
     "/snapshot/rollback",
     "Rolled back VM {vm_id} to snapshot '{snapshot_name}'",
@@ -500,7 +455,7 @@ def describe_limits(conf: Section) -> dict[str, object]:
     }
 
 
-@endpoint(
+@Endpoint(
     "DELETE",
     "/snapshot/delete",
     "Snapshot '{snapshot_name}' of VM {vm_id} deleted",
@@ -511,24 +466,10 @@ def delete_snapshot(change: Change, vm_id: int, snapshot_name: str) -> None:
     change.pct(DELSNAPSHOT, snapshot_name)
 
 
-def check_clone(vm_id: int, new_vm_id: int = 0, ip: str = "dhcp", gateway: str = "") -> None:
-    if new_vm_id == vm_id:
-        raise ApiError(400, "Invalid new_vm_id: must differ from vm_id")
-    if gateway and (ip == "dhcp" or (":" in ip) != (":" in gateway)):
-        raise ApiError(400, "Invalid gateway: it requires a static ip of the same IP version")
-    rules = config.containers
-    is_exempt = vm_id in rules.clone_only and vm_id not in rules.protected
-    if not is_exempt:
-        check_change(vm_id)
-    if new_vm_id:
-        check_change(new_vm_id)
-
-
-@endpoint(
+@Endpoint(
     "POST",
     "/clone/create",
     "Cloned VM {vm_id} to new VM {new_vm_id} ({new_vm_name})",
-    check=check_clone,
     is_heavy=True,
 )
 def clone(
@@ -776,7 +717,7 @@ def find_running_with(addresses: set[IPAddress], own_id: int) -> tuple[int, IPAd
     return None
 
 
-@endpoint("DELETE", "/clone/delete", "Deleted VM {vm_id}", is_heavy=True)
+@Endpoint("DELETE", "/clone/delete", "Deleted VM {vm_id}", is_heavy=True)
 def delete_clone(change: Change, vm_id: int) -> None:
     """Destroy a container, running or stopped, whether or not it is a clone."""
     destroy = DESTROY._replace(refusals_if_unchanged=root_disk_refusals(change.ct))
@@ -801,25 +742,25 @@ def root_disk_refusals(ct: Container) -> str:
     return any_of(in_use, away, CEPH_AWAY)
 
 
-@endpoint("POST", "/power/start", "Started VM {vm_id}")
+@Endpoint("POST", "/power/start", "Started VM {vm_id}")
 def start_container(change: Change, vm_id: int) -> None:
     """Start a container."""
     set_power(change, START, vm_id)
 
 
-@endpoint("POST", "/power/stop", "Stopped VM {vm_id}", needs_quorum=False)
+@Endpoint("POST", "/power/stop", "Stopped VM {vm_id}", needs_quorum=False)
 def stop_container(change: Change, vm_id: int) -> None:
     """Hard stop: kill all processes of a container."""
     set_power(change, STOP, vm_id)
 
 
-@endpoint("POST", "/power/shutdown", "Shut down VM {vm_id}", needs_quorum=False)
+@Endpoint("POST", "/power/shutdown", "Shut down VM {vm_id}", needs_quorum=False)
 def shut_down_container(change: Change, vm_id: int, timeout: int = 60) -> None:
     """Graceful shutdown. It fails if the container is still running after the timeout."""
     set_power(change, SHUTDOWN, vm_id, timeout=timeout, forceStop=False)
 
 
-@endpoint("POST", "/power/reboot", "Rebooted VM {vm_id}")
+@Endpoint("POST", "/power/reboot", "Rebooted VM {vm_id}")
 def reboot_container(change: Change, vm_id: int, timeout: int = 60) -> None:
     """Reboot a container, with a hard stop if it is still running after the timeout."""
     change.ct.refuse_if_locked(harmless="mounted")  # pct would stop it, and then fail to start it
@@ -1215,7 +1156,7 @@ class Operation:
 def admit(operation: Operation) -> ApiError | None:
     """Return why a new operation is refused. Note its container: another may get the id later."""
     try:
-        operation.route.check(operation.parameters)
+        check_change(operation.route, operation.parameters)
         confine(operation.key, operation.route, operation.parameters, list(operations.unfinished))
         with suppress(NoSuchContainer):  # that is reported when its turn has come
             operation.macs = find(operation.vm_id).mac_addresses()
@@ -1228,7 +1169,7 @@ def carry_out(operation: Operation) -> Result:
     """Check that an operation whose turn has come may still be done, and change the container."""
     route, vm_id = operation.route, operation.vm_id
     try:
-        route.check(operation.parameters)  # the configuration may have been reloaded
+        check_change(route, operation.parameters)  # the configuration may have been reloaded
         confined = confine(operation.key, route, operation.parameters)
         node = find(vm_id).node
         if not cluster().is_quorate and (route.needs_quorum or ha_state(vm_id)):
@@ -2209,7 +2150,7 @@ last_health = -math.inf, Response(503, b"", {})
 probing = threading.Lock()
 
 
-@endpoint("GET", "/health/check")
+@Endpoint("GET", "/health/check")
 def check_health() -> Annotated[Response, Health]:
     """Check that pct works."""
     global last_health
@@ -2236,7 +2177,7 @@ def check_health() -> Annotated[Response, Health]:
 readers: dict[str, threading.Semaphore] = defaultdict(lambda: threading.Semaphore(MAX_SSH))
 
 
-@endpoint("GET", "/resource/node/status", for_pool_keys="all")
+@Endpoint("GET", "/resource/node/status", for_pool_keys="all")
 def show_node(node_name: str) -> Success[NodeStatus]:
     """Show a node's load, memory and disk usage."""
     nodes = {node.name: node for node in managed_nodes()}
@@ -2258,7 +2199,7 @@ def show_node(node_name: str) -> Success[NodeStatus]:
 # Endpoints that read
 
 
-@endpoint("GET", "/resource/vm/list", for_pool_keys="selection")
+@Endpoint("GET", "/resource/vm/list", for_pool_keys="selection")
 def list_containers(tag: str = "", pool: str = "") -> Success[list[ContainerJSON]]:
     """List the containers of all nodes, with their usage.
 
@@ -2294,7 +2235,7 @@ def taking_turns() -> Iterator[None]:
             poll_lock.release()
 
 
-@endpoint("GET", "/resource/vm/status")
+@Endpoint("GET", "/resource/vm/status")
 @taking_turns()
 def show_status(vm_id: int) -> Success[ContainerStatus]:
     """Show a container's state, usage and IP addresses.
@@ -2380,7 +2321,7 @@ def in_unit(value: float | None, unit: float) -> float | None:
     return int(rounded) if rounded.is_integer() else rounded
 
 
-@endpoint("GET", "/resource/vm/config")
+@Endpoint("GET", "/resource/vm/config")
 @taking_turns()
 def show_config(vm_id: int) -> Success[ContainerConfig]:
     """Show a container's allocated resources, and the limits for scaling it."""
@@ -2414,7 +2355,7 @@ def show_config(vm_id: int) -> Success[ContainerConfig]:
     return Success(f"Successfully retrieved configuration for VM {vm_id}", row)
 
 
-@endpoint("GET", "/snapshot/list")
+@Endpoint("GET", "/snapshot/list")
 def list_snapshots(vm_id: int) -> Success[list[Snapshot]]:
     """List a container's snapshots, oldest first, and never one before its parent."""
     rows = []
@@ -2447,7 +2388,7 @@ def parents_first(rows: list[Snapshot]) -> list[Snapshot]:
     return ordered + [rows[index] for index in in_cycles]
 
 
-@endpoint("GET", "/resource/cluster/status", for_pool_keys="all")
+@Endpoint("GET", "/resource/cluster/status", for_pool_keys="all")
 def show_cluster() -> Success[ClusterStatus]:
     """Show the cluster's nodes and quorum."""
     state = cluster()
@@ -2490,7 +2431,7 @@ def node_status(node: Node, *texts: str | None) -> NodeStatus:
     )
 
 
-@endpoint("GET", "/operations", for_pool_keys="selection")
+@Endpoint("GET", "/operations", for_pool_keys="selection")
 def list_operations(
     id: str = "", vm_id: int = 0, *, pool: str = ""
 ) -> Success[list[OperationJSON]]:
@@ -2539,7 +2480,7 @@ def describe_operation(operation: Operation) -> OperationJSON:
 scraping = threading.Lock()
 
 
-@endpoint("GET", "/metrics")
+@Endpoint("GET", "/metrics")
 def show_metrics() -> Annotated[Response, "text/plain"]:
     """Export Prometheus metrics of the daemon and of this node's containers."""
     this_node = cluster().nodes[0]  # if /etc/pve hangs, this fails before it takes the lock
@@ -2548,7 +2489,7 @@ def show_metrics() -> Annotated[Response, "text/plain"]:
     return Response(200, text.encode(), {}, "text/plain; version=0.0.4; charset=utf-8")
 
 
-@endpoint("GET", "/routes", for_pool_keys="all")
+@Endpoint("GET", "/routes", for_pool_keys="all")
 def list_routes() -> Annotated[Response, Routes]:
     """List all endpoints."""
     routes = [
@@ -2601,7 +2542,7 @@ TOPICS = {
 }
 
 
-@endpoint("GET", "/")
+@Endpoint("GET", "/")
 def show_page() -> Annotated[Response, "text/html"]:
     """Show an overview of this API in a browser."""
     rows = dict.fromkeys([*TOPICS.values(), "Service"], "")
@@ -4296,6 +4237,11 @@ def validate(route: Endpoint, sent: Iterable[tuple[str, Any]]) -> JSON:
     for name, is_required in known.items():
         if is_required and name not in values:
             raise ApiError(400, f"Missing {name}: must be {PARAMETERS[name].description}")
+    if values.get("new_vm_id", 0) == values.get("vm_id"):
+        raise ApiError(400, "Invalid new_vm_id: must differ from vm_id")
+    ip, gateway = values.get("ip", "dhcp"), values.get("gateway")
+    if gateway and (ip == "dhcp" or (":" in ip) != (":" in gateway)):
+        raise ApiError(400, "Invalid gateway: it requires a static ip of the same IP version")
     return {name: values[name] for name in known if name in values}
 
 
@@ -4647,7 +4593,7 @@ def describe_endpoint(path: str, route: Endpoint, components: JSON) -> JSON:
     return operation
 
 
-@endpoint("GET", "/openapi.json", for_pool_keys="all")
+@Endpoint("GET", "/openapi.json", for_pool_keys="all")
 def show_openapi() -> Annotated[Response, JSON]:
     """Describe this API in OpenAPI 3.1."""
     components: JSON = {}

@@ -722,36 +722,17 @@ def test_a_wrong_name_in_a_success_message_fails_at_registration(monkeypatch, pl
         """Set the cores."""
 
     monkeypatch.setattr(module, "ENDPOINTS", {})
-    module.endpoint("POST", "/right", "Set {cores} for {vm_id}")(set_cores)
+    module.Endpoint("POST", "/right", "Set {cores} for {vm_id}")(set_cores)
     with pytest.raises(KeyError, match=placeholder):
-        module.endpoint("POST", "/wrong", f"Set {{{placeholder}}}")(set_cores)
+        module.Endpoint("POST", "/wrong", f"Set {{{placeholder}}}")(set_cores)
     assert list(module.ENDPOINTS) == ["/right"]
 
 
-@table(
-    "right, wrong, fact",
-    {
-        "a parameter without a rule": (
-            "def roll_back(change: Change, vm_id: int,",
-            "def roll_back(change: Change, vm_id: int, state: str,",
-            "no rule for {'state'}",
-        ),
-        "a misspelt parameter of a check": (
-            "def check_clone(vm_id: int, new_vm_id",
-            "def check_clone(vm_id: int, new_id",
-            "new_id",
-        ),
-        "a check that swallows parameters": (
-            "def check_change(vm_id: int)",
-            "def check_change(vm_id: int, **rest: int)",
-            "rest",
-        ),
-    },
-)
-def test_a_slip_in_an_endpoint_fails_at_import(tmp_path, right, wrong, fact):
-    (tmp_path / "slip.py").write_text(MODULE.read_text().replace(right, wrong))
+def test_a_parameter_without_a_rule_fails_at_import(tmp_path):
+    right = "def roll_back(change: Change, vm_id: int,"
+    (tmp_path / "slip.py").write_text(MODULE.read_text().replace(right, f"{right} state: str,"))
     result = run([sys.executable, "-IS", tmp_path / "slip.py", "--version"])
-    assert (result.returncode, result.stderr) == (1, Mentions("TypeError", fact))
+    assert (result.returncode, result.stderr) == (1, Mentions("TypeError", "no rule for {'state'}"))
 
 
 # Scaling
@@ -6938,7 +6919,7 @@ MAY_USE = {
     "JSON", "NOTHING_DONE", "Operation", "Outcome", "RUNNING", "Resource", "Response", "SAMPLE_KEY",
     "Success", "T", "UNKNOWN", "VERSION", "error_response", "json_response", "utc",
     # Routing and logs
-    "ENDPOINTS", "ENDPOINTS.get", "ENDPOINTS.items", "ENDPOINTS.values", "endpoint", "log.error",
+    "ENDPOINTS", "ENDPOINTS.get", "ENDPOINTS.items", "ENDPOINTS.values", "log.error",
     "log.exception", "log.handlers", "log.info", "log.propagate", "log.setLevel", "log.warning",
     # The queue: `submit` is the one way to a change
     "operations.by_id.values", "operations.close", "operations.is_stopping", "operations.lock",
