@@ -55,7 +55,7 @@ from concurrent.futures import TimeoutError as FutureTimeout
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field, fields, is_dataclass, replace
 from enum import Enum, auto
-from functools import cached_property, lru_cache, partial, wraps
+from functools import cached_property, lru_cache, partial
 from glob import glob
 from heapq import heappop, heappush
 from http.server import ThreadingHTTPServer
@@ -706,7 +706,7 @@ def start_clone(change: Change, vm_id: int, force: bool) -> bool:
 
 def find_running_with(addresses: set[IPAddress], own_id: int) -> tuple[int, IPAddress] | None:
     """Return another container that runs with one of these static addresses, and the address."""
-    for other in containers_on(managed_nodes()):
+    for other in containers_on(cluster().managed_nodes()):
         shared = addresses & other.static_addresses()
         if not shared or other.vm_id == own_id:
             continue
@@ -1091,8 +1091,9 @@ class Change:
                 if name.startswith(TEMPORARY_SNAPSHOT):
                     deletions.append(f"pct delsnapshot {vm_id} {name}")
             # pct removes a failed clone, but not from its pool. The next such id would be in it.
-            if vm_id != self.vm_id and not ct.text and (pool := pools_to_show().get(vm_id)):
-                deletions.append(f"pveum pool modify {pool} --vms {vm_id} --delete 1")
+            with suppress(ApiError):
+                if vm_id != self.vm_id and not ct.text and (pool := pools_to_show().get(vm_id)):
+                    deletions.append(f"pveum pool modify {pool} --vms {vm_id} --delete 1")
         sentences = [step.command.aftermath for step in self.steps if step.error is not None]
         if commands := dict.fromkeys([*unlocks, *deletions, *self.repairs]):
             where = f"If no task of VM {self.vm_id} is running, run on node '{self.node.name}'"
@@ -2180,7 +2181,7 @@ readers: dict[str, threading.Semaphore] = defaultdict(lambda: threading.Semaphor
 @Endpoint("GET", "/resource/node/status", for_pool_keys="all")
 def show_node(node_name: str) -> Success[NodeStatus]:
     """Show a node's load, memory and disk usage."""
-    nodes = {node.name: node for node in managed_nodes()}
+    nodes = {node.name: node for node in cluster().managed_nodes()}
     if node_name not in nodes:
         raise ApiError(404, f"Node '{node_name}' does not exist; the nodes are: {', '.join(nodes)}")
     node = nodes[node_name]
@@ -2209,7 +2210,7 @@ def list_containers(tag: str = "", pool: str = "") -> Success[list[ContainerJSON
     pools = require_pool(pool).by_id if pool else pools_to_show()
     containers = [
         ct
-        for ct in containers_on(managed_nodes())
+        for ct in containers_on(cluster().managed_nodes())
         if (not tag or tag in ct.conf.tags) and (not pool or pool == pools.get(ct.vm_id))
     ]
     observations = observe(containers, measure=False)
@@ -2853,6 +2854,9 @@ class Cluster(NamedTuple):
     is_quorate: bool
     nodes: list[Node]  # this one first
 
+    def managed_nodes(self) -> list[Node]:
+        return self.nodes if config.proxmox.cluster == "auto" else self.nodes[:1]
+
 
 class Guest(NamedTuple):
     node: str
@@ -2963,12 +2967,13 @@ file_threads = ThreadPoolExecutor(32, "files")
 
 
 def in_time(read: Callable[..., T]) -> Callable[..., T]:
-    """Make a function fail with 503 after FILE_SECONDS: /etc/pve is FUSE, and may hang."""
+    """Make a function that reads /etc/pve fail with 503, also if it hangs: that is FUSE.
 
-    @wraps(read)
+    Handing work to a thread costs more than reading a file, so such a function reads all that
+    belongs together. For that it calls the variants with a leading _, which have no timeout.
+    """
+
     def read_in_time(*arguments: Any, **options: Any) -> T:
-        if threading.current_thread().name.startswith("files"):
-            return read(*arguments, **options)
         try:
             future = file_threads.submit(read, *arguments, **options)
             return future.result(FILE_SECONDS)
@@ -3018,8 +3023,7 @@ def attempts(seconds: float, pause: float = 0.01) -> Iterator[None]:
         yield
 
 
-@in_time
-def read_pve(name: str, may_wait: bool = True) -> str:
+def _read_pve(name: str, may_wait: bool = True) -> str:
     """Return the text of a file below /etc/pve, which is empty if the file does not exist."""
     path = pve_path(name)
     for _ in attempts(REPLACE_SECONDS if may_wait else 0):
@@ -3038,20 +3042,19 @@ class NoSuchContainer(ApiError):
         super().__init__(404, message)
 
 
-@in_time
-def find(vm_id: int) -> Container:
+def _find(vm_id: int) -> Container:
     """Return a container with its configuration, or raise NoSuchContainer.
 
     While Proxmox replaces the file, or moves it to another node, it is missing for some
     milliseconds. The list of guests still has the container.
     """
     for _ in attempts(2):
-        nodes = managed_nodes()
+        nodes = _cluster().managed_nodes()
         for node in nodes:
             text = read_text(pve_path(f"nodes/{node.name}/lxc/{vm_id}.conf"))
             if text:
                 return Container(vm_id, node, text)
-        guest = guests().get(vm_id)
+        guest = _guests().get(vm_id)
         if not guest:
             raise NoSuchContainer(f"VM {vm_id} does not exist")
         if guest.kind == "qemu":
@@ -3067,7 +3070,7 @@ def containers_on(nodes: list[Node]) -> list[Container]:
     by_name = {node.name: node for node in nodes}
     for _ in attempts(2):
         containers = []
-        for vm_id, guest in sorted(guests().items()):
+        for vm_id, guest in sorted(_guests().items()):
             if guest.kind == "lxc" and guest.node in by_name:
                 text = read_text(pve_path(f"nodes/{guest.node}/lxc/{vm_id}.conf"))
                 containers.append(Container(vm_id, by_name[guest.node], text))
@@ -3076,8 +3079,7 @@ def containers_on(nodes: list[Node]) -> list[Container]:
     return [ct for ct in containers if ct.text]
 
 
-@in_time
-def guests() -> dict[int, Guest]:
+def _guests() -> dict[int, Guest]:
     """Return the containers and virtual machines of the cluster; the list may be a second old."""
     rows = json.loads(read_text(pve_path(".vmlist")) or "").get("ids", {})
     return {int(vm_id): Guest(row["node"], row["type"]) for vm_id, row in rows.items()}
@@ -3093,8 +3095,7 @@ def reports(about: int | str | None = None) -> Reports:
     return parse_reports("\n".join([line for line in text.split("\n") if key in line]))
 
 
-@in_time
-def cluster() -> Cluster:
+def _cluster() -> Cluster:
     text = read_text(pve_path(".members"))
     if text is None:
         raise OSError(f"{pve_path('')} is not mounted")
@@ -3115,9 +3116,24 @@ def cluster() -> Cluster:
     return Cluster(None, False, [Node(own), *(Node(name, False, False) for name in others)])
 
 
-def managed_nodes() -> list[Node]:
-    nodes = cluster().nodes
-    return nodes if config.proxmox.cluster == "auto" else nodes[:1]
+def _pools_to_show() -> dict[int, str]:
+    """Return the pool of each container, as far as that is known without waiting."""
+    try:
+        return parse_resource_pools(read_text(pve_path("user.cfg")) or "").by_id
+    except OSError:
+        return {}
+
+
+read_pve = in_time(_read_pve)
+find = in_time(_find)
+guests = in_time(_guests)
+cluster = in_time(_cluster)
+pools_to_show = in_time(_pools_to_show)
+
+
+@in_time
+def find_with_pool(vm_id: int) -> tuple[Container, str | None]:
+    return _find(vm_id), _pools_to_show().get(vm_id)
 
 
 def is_recent(report_time: int) -> bool:
@@ -3138,8 +3154,8 @@ def memory_of(node: Node) -> int | None:
     return (counter(read_text(MEMINFO), "MemTotal:") or 0) * 1024
 
 
-def resource_pools(may_wait: bool = True) -> ResourcePools:
-    return parse_resource_pools(read_pve("user.cfg", may_wait))
+def resource_pools() -> ResourcePools:
+    return parse_resource_pools(read_pve("user.cfg"))
 
 
 def require_pool(name: str) -> ResourcePools:
@@ -3148,19 +3164,6 @@ def require_pool(name: str) -> ResourcePools:
     if name not in pools.names:
         raise ApiError(404, f"Pool '{name}' does not exist")
     return pools
-
-
-def pools_to_show() -> dict[int, str]:
-    """Return the pool of each container, as far as that is known without waiting."""
-    try:
-        return resource_pools(may_wait=False).by_id
-    except (ApiError, OSError):
-        return {}
-
-
-@in_time  # once for both: handing work to a thread costs more than reading a file
-def find_with_pool(vm_id: int) -> tuple[Container, str | None]:
-    return find(vm_id), pools_to_show().get(vm_id)
 
 
 def storages() -> dict[str, Storage]:
@@ -3180,17 +3183,17 @@ def reported_free_space(node: Node, storage: str) -> int | None:
 @in_time
 def ha_state(vm_id: int) -> HAState | None:
     """Return None if Proxmox HA does not manage the container."""
-    resource = parse_section_file(read_pve("ha/resources.cfg")).get(("ct", str(vm_id)))
+    resource = parse_section_file(_read_pve("ha/resources.cfg")).get(("ct", str(vm_id)))
     if resource is None or resource.get("state") == "ignored":
         return None
-    status = json.loads(read_pve("ha/manager_status") or "{}")
+    status = json.loads(_read_pve("ha/manager_status") or "{}")
     if status.get("disarm", {}).get("mode") == "ignore":
         return None
     service = status.get("service_status", {}).get(f"ct:{vm_id}", {})
     return HAState(
         wanted="stopped" if resource.get("state") in ("stopped", "disabled") else "started",
         state=service.get("state", ""),
-        has_request=f"ct:{vm_id}" in read_pve("ha/crm_commands").split(),
+        has_request=f"ct:{vm_id}" in _read_pve("ha/crm_commands").split(),
         has_started=bool(service.get("running")),
     )
 
@@ -3761,7 +3764,7 @@ def count_scaling(resource: Resource, vm_id: int, status: int, is_known: bool) -
     def look_up_and_count() -> None:
         container = "unknown"  # a client can make up any number of ids, and each would be a series
         with suppress(OSError, ValueError):
-            container = str(vm_id) if vm_id in guests() else container
+            container = str(vm_id) if vm_id in _guests() else container
         count(container)
 
     if is_known:
