@@ -1210,34 +1210,17 @@ def find_clone_macs(result: Result) -> set[str] | None:
     return None
 
 
-class Capacity:
-    """Counts the commands that run, for one pass over the queue."""
-
-    def __init__(self, running: Iterable[Operation]) -> None:
-        self.limit = config.proxmox.max_commands or max(4, 2 * (os.cpu_count() or 1))
-        self.slow_before = time.monotonic() - SLOW_SECONDS
-        self.recent: list[Operation] = []
-        self.slow: list[Operation] = []
-        self.heavy: list[Operation] = []  # recent or slow
-        for operation in running:
-            self.add(operation)
-
-    def add(self, operation: Operation) -> None:
-        if operation.busy_since is not None:
-            is_recent = operation.busy_since > self.slow_before
-            (self.recent if is_recent else self.slow).append(operation)
-            if operation.route.is_heavy:
-                self.heavy.append(operation)
-
-    def blockers(self, operation: Operation) -> list[Operation]:
-        """Return the operations whose commands leave no room for this one."""
-        limit = self.limit
-        if operation.route.is_heavy:
-            if len(self.heavy) >= max(1, limit * 3 // 4):  # the rest is for power and scaling
-                return self.heavy
-        elif len(self.slow) >= limit and operation.requested < self.slow_before:
-            limit += SPARE_COMMANDS  # so many commands hang that the recent ones probably do, too
-        return self.recent if len(self.recent) >= limit else []
+def commands_in_the_way(operation: Operation, busy: list[Operation], limit: int) -> list[Operation]:
+    """Return those of the busy operations whose commands leave no room for this one."""
+    slow_before = time.monotonic() - SLOW_SECONDS
+    recent = [each for each in busy if (each.busy_since or 0) > slow_before]
+    if operation.route.is_heavy:
+        heavy = [each for each in busy if each.route.is_heavy]
+        if len(heavy) >= max(1, limit * 3 // 4):  # the rest is for power and scaling
+            return heavy
+    elif len(busy) - len(recent) >= limit and operation.requested < slow_before:
+        limit += SPARE_COMMANDS  # so many commands hang that the recent ones probably do, too
+    return recent if len(recent) >= limit else []
 
 
 class OperationQueue:
@@ -1328,11 +1311,12 @@ class OperationQueue:
             now = time.monotonic()
             running = [each for each in self.unfinished if each.began]
             holders = {vm_id: each for each in running for vm_id in each.vm_ids}
-            capacity = Capacity(running)
+            busy = [each for each in running if each.busy_since]
+            limit = config.proxmox.max_commands or max(4, 2 * (os.cpu_count() or 1))
             for operation in [each for each in self.unfinished if not each.began]:
                 vm_ids = operation.vm_ids
                 ahead = [holders[vm_id] for vm_id in vm_ids if vm_id in holders]
-                blockers = ahead or capacity.blockers(operation)
+                blockers = ahead or commands_in_the_way(operation, busy, limit)
                 patience = QUEUE_SECONDS if operation.is_async else TURN_SECONDS
                 try:
                     if self.is_stopping:
@@ -1341,7 +1325,7 @@ class OperationQueue:
                         raise ApiError(503, "The client disconnected while the change was queued")
                     if not blockers:
                         self.begin(operation)
-                        capacity.add(operation)
+                        busy.append(operation)
                     elif now > operation.requested + patience:
                         raise overdue(operation, blockers, is_same_container=bool(ahead))
                 except ApiError as error:
