@@ -1389,8 +1389,7 @@ class OperationQueue:
         """Record the result, and wake the clients that wait for it."""
         try:
             if operation.route.scales and operation.process == self.process:
-                is_known = operation.macs is not None
-                count_scaling(operation.route.scales, operation.vm_id, result.status, is_known)
+                count_scaling(operation.route.scales, operation.vm_id, result.status)
         except Exception:  # a metric must not keep the operation from ending
             log.exception("internal error in counting %s", operation)
         with self.lock:
@@ -3037,6 +3036,7 @@ def _find(vm_id: int) -> Container:
         for node in nodes:
             text = read_text(pve_path(f"nodes/{node.name}/lxc/{vm_id}.conf"))
             if text:
+                seen_ids.add(vm_id)
                 return Container(vm_id, node, text)
         guest = _guests().get(vm_id)
         if not guest:
@@ -3060,6 +3060,7 @@ def containers_on(nodes: list[Node]) -> list[Container]:
                 containers.append(Container(vm_id, by_name[guest.node], text))
         if all(ct.text for ct in containers):
             break
+    seen_ids.update(ct.vm_id for ct in containers)
     return [ct for ct in containers if ct.text]
 
 
@@ -3733,28 +3734,20 @@ FAILURE_REASONS = {
 }
 
 
-def count_scaling(resource: Resource, vm_id: int, status: int, is_known: bool) -> None:
-    """Count a request to scale cpu, ram or storage by the status of its response. Never wait."""
+# The ids of containers that are known to exist, or to have existed. Only these become labels, because
+# a client can make up any number of ids, and each would be a series.
+seen_ids: set[int] = set()
 
-    def count(container: str) -> None:
-        labels = {"container_id": container, "resource": resource}
-        if status == 200:
-            action = "increase" if resource == "storage" else "set"
-            metrics.count(Metric.SCALING_ACTIONS, **labels, action=action)
-        else:
-            reason = FAILURE_REASONS.get(status, "failed")
-            metrics.count(Metric.SCALING_FAILURES, **labels, reason=reason)
 
-    def look_up_and_count() -> None:
-        container = "unknown"  # a client can make up any number of ids, and each would be a series
-        with suppress(OSError, ValueError):
-            container = str(vm_id) if vm_id in _guests() else container
-        count(container)
-
-    if is_known:
-        count(str(vm_id))
+def count_scaling(resource: Resource, vm_id: int, status: int) -> None:
+    """Count a request to scale cpu, ram or storage by the status of its response."""
+    labels = {"container_id": vm_id if vm_id in seen_ids else "unknown", "resource": resource}
+    if status == 200:
+        action = "increase" if resource == "storage" else "set"
+        metrics.count(Metric.SCALING_ACTIONS, **labels, action=action)
     else:
-        file_threads.submit(look_up_and_count)
+        reason = FAILURE_REASONS.get(status, "failed")
+        metrics.count(Metric.SCALING_FAILURES, **labels, reason=reason)
 
 
 # From a request to its endpoint: rate limit, authentication, routing

@@ -5642,7 +5642,6 @@ def test_scaling_is_counted_by_container_resource_and_result(start):
     assert change(api, "memory").status == 500
     assert change(api, "set", cores=9).status == 400
     assert change(api, "set", 555555).status == 404
-    wait_until(lambda: len(samples_of(api, "scaling_")) == 7)  # ids are looked up afterwards
     assert samples_of(api, "scaling_") == {
         'scaling_actions_total{container_id="104",resource="cpu",action="set"}': 2,
         'scaling_actions_total{container_id="104",resource="ram",action="set"}': 1,
@@ -5653,6 +5652,15 @@ def test_scaling_is_counted_by_container_resource_and_result(start):
         # A client can invent any number of ids, so they do not become labels.
         'scaling_failures_total{container_id="unknown",resource="cpu",reason="not_found"}': 1,
     }
+
+
+def test_a_refusal_on_arrival_is_counted_for_a_container_that_a_scrape_has_seen(start):
+    api = start(containers={"protected": [104]})
+    api.host.add(104)
+    assert samples_of(api, "scaling_") == {}
+    assert change(api, "set").status == 403
+    series = 'scaling_failures_total{container_id="104",resource="cpu",reason="refused"}'
+    assert samples_of(api, "scaling_") == {series: 1}
 
 
 def test_counting_a_refusal_does_not_wait_for_the_cluster_file_system(start):
