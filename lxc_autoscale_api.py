@@ -59,7 +59,7 @@ from functools import cached_property, lru_cache, partial
 from glob import glob
 from heapq import heappop, heappush
 from http.server import ThreadingHTTPServer
-from itertools import accumulate
+from itertools import accumulate, chain
 from operator import attrgetter
 from queue import Empty, SimpleQueue
 from socketserver import BaseRequestHandler, TCPServer
@@ -95,7 +95,7 @@ MAX_BODY = 65536  # bytes of a body
 MAX_CONFIG = 1 << 20  # bytes of the configuration file
 MAX_DETAILS = 4000  # characters of a command's output in a response
 MAX_CLIENTS = 5000  # clients that the rate limiter counts one by one
-MAX_OPERATIONS = 1000  # that are remembered after their end, and that may wait without a client
+MAX_OPERATIONS = 1000  # in each history, and that may wait without a client
 MAX_QUEUE = 100  # operations that may run or wait for one container
 SPARE_COMMANDS = 16  # beyond proxmox.max_commands, if that many commands hang
 MAX_SSH = 4  # reads of another node's status at once: its sshd drops logins if there are many
@@ -1117,12 +1117,13 @@ class Operation:
     process: str  # that carries it out; see `identify`
     pool: str = ""  # to which its API key was confined on arrival
     id: str = field(default_factory=lambda: os.urandom(8).hex())
-    requested: float = field(default_factory=time.monotonic)
+    serial: int = 0  # its place in the order of arrival, which holds also if the clock is set back
+    requested: float = field(default_factory=time.time)
     began: float | None = None
     ended: float | None = None
     result: Result | None = None
-    # The rest is not recorded. Added to the times above, `epoch` gives the time of day.
-    epoch: float = field(default_factory=lambda: time.time() - time.monotonic())
+    # The rest is not recorded, and its times are monotonic.
+    arrived: float = field(default_factory=time.monotonic)
     key: str = field(default="", repr=False)  # its API key
     is_async: bool = False  # it begins even if no client waits for it
     waiters: set[Callable[[], bool]] = field(default_factory=set)  # is the client disconnected?
@@ -1153,12 +1154,18 @@ class Operation:
     def did_nothing(self) -> bool:
         return self.result is not None and self.result.outcome == NOTHING_DONE
 
+    @property
+    def holds_its_key(self) -> bool:
+        """Whether a request with the same Idempotency-Key gets this operation's result."""
+        return bool(self.idempotency_hash) and not self.did_nothing
 
-def admit(operation: Operation) -> ApiError | None:
+
+def admit(operation: Operation, pending: list[Operation]) -> ApiError | None:
     """Return why a new operation is refused. Note its container: another may get the id later."""
+    operation.creators = [each for each in pending if each.clone_id == operation.vm_id]
     try:
         check_change(operation.route, operation.parameters)
-        confine(operation.key, operation.route, operation.parameters, list(operations.unfinished))
+        confine(operation.key, operation.route, operation.parameters, pending)
         with suppress(NoSuchContainer):  # that is reported when its turn has come
             operation.macs = find(operation.vm_id).mac_addresses()
     except ApiError as error:
@@ -1218,7 +1225,7 @@ def commands_in_the_way(operation: Operation, busy: list[Operation], limit: int)
         heavy = [each for each in busy if each.route.is_heavy]
         if len(heavy) >= max(1, limit * 3 // 4):  # the rest is for power and scaling
             return heavy
-    elif len(busy) - len(recent) >= limit and operation.requested < slow_before:
+    elif len(busy) - len(recent) >= limit and operation.arrived < slow_before:
         limit += SPARE_COMMANDS  # so many commands hang that the recent ones probably do, too
     return recent if len(recent) >= limit else []
 
@@ -1226,94 +1233,97 @@ def commands_in_the_way(operation: Operation, busy: list[Operation], limit: int)
 class OperationQueue:
     """Runs the operations of each container in order, and limits how many commands run at once.
 
-    Only `schedule` begins or cancels an operation. Nothing here waits for a file under the lock.
+    An operation moves from `waiting` to `running`, and ends in one of the `histories`. Only
+    `schedule` begins or cancels it. Nothing here waits for a file under the lock.
     """
 
     def __init__(self) -> None:
         self.lock = threading.RLock()
-        self.by_id: dict[str, Operation] = {}  # all that are remembered, in order of arrival
-        self.unfinished: list[Operation] = []  # in order of arrival
-        self.finished: deque[Operation] = deque()  # in order of their end
+        self.waiting: list[Operation] = []  # in order of arrival
+        self.running: list[Operation] = []
+        # Each resource pool has a history for the results that an Idempotency-Key repeats, so that
+        # no other traffic pushes them out. All other results are in the history None.
+        self.histories: dict[str | None, deque[Operation]] = defaultdict(deque)
+        self.last_serial = 0
         self.is_stopping = False
         self.process = ""
+
+    def unfinished(self) -> list[Operation]:
+        with self.lock:
+            return self.running + self.waiting
+
+    def remembered(self) -> list[Operation]:
+        with self.lock:
+            return [*chain(*self.histories.values()), *self.running, *self.waiting]
+
+    def history_of(self, operation: Operation) -> deque[Operation]:
+        return self.histories[operation.pool if operation.holds_its_key else None]
 
     def start(self, recorded: list[Operation]) -> None:
         """Take over the operations of earlier processes, and begin to watch the time."""
         self.process = identify(os.getpid())
         with self.lock:
-            self.by_id = {each.id: each for each in sorted(recorded, key=attrgetter("requested"))}
-            self.unfinished = [each for each in self.by_id.values() if not each.result]
-            self.finished = deque(sorted(filter(attrgetter("result"), recorded), key=end_time))
-            for operation in list(self.unfinished):
+            for operation in sorted(recorded, key=BY_ARRIVAL):
+                self.last_serial = operation.serial
+                place = self.history_of(operation) if operation.result else self.running
+                place.append(operation)
+            for operation in list(self.running):
                 if is_alive(operation.process):
-                    operation.began = operation.busy_since = operation.began or operation.requested
+                    operation.began = operation.began or operation.requested
+                    operation.busy_since = time.monotonic()
                     in_background(self.run, operation, wait_for_other_process)
                 else:
                     self.end(operation, wait_for_other_process(operation))
         in_background(self.schedule_forever)
 
-    def submit(self, new: Operation, waiter: Callable[[], bool], is_async: bool) -> Operation:
+    def submit(self, new: Operation) -> Operation:
         """Queue an operation and return it, or return an earlier one with its Idempotency-Key."""
+        refusal = admit(new, self.unfinished())
         try:
-            if earlier := self.join_repeated(new, waiter, is_async):
-                return earlier
-            refusal = admit(new)
             with self.lock:
-                if earlier := self.join_repeated(new, waiter, is_async):  # it has just arrived
+                if earlier := self.find_repeated(new):  # its result counts, whatever has changed
+                    earlier.is_async |= new.is_async
+                    earlier.waiters |= new.waiters
                     return earlier
                 if refusal:
                     raise refusal
-                return self.add(new, waiter, is_async)
+                self.add(new)
+                return new
         except ApiError as error:
-            self.end(new, failure(error, NOTHING_DONE))
-            return new
+            log_result(new, failure(error, NOTHING_DONE))
+            raise
 
-    def join_repeated(
-        self, new: Operation, waiter: Callable[[], bool], is_async: bool
-    ) -> Operation | None:
+    def find_repeated(self, new: Operation) -> Operation | None:
         if not new.idempotency_hash:
             return None
-        with self.lock:
-            for other in reversed(self.by_id.values()):
-                if other.idempotency_hash == new.idempotency_hash and not other.did_nothing:
-                    if other.request_hash != new.request_hash:
-                        raise ApiError(409, f"This Idempotency-Key was already used for: {other}")
-                    self.join(other, waiter, is_async)
-                    return other
-        return None
+        same = (each for each in self.remembered() if each.idempotency_hash == new.idempotency_hash)
+        earlier = max((each for each in same if each.holds_its_key), key=BY_ARRIVAL, default=None)
+        if earlier and earlier.request_hash != new.request_hash:
+            raise ApiError(409, f"This Idempotency-Key was already used for: {earlier}")
+        return earlier
 
-    def join(self, operation: Operation, waiter: Callable[[], bool], is_async: bool) -> None:
-        operation.is_async |= is_async
-        if not is_async and not operation.result:
-            operation.waiters.add(waiter)
-
-    def add(self, new: Operation, waiter: Callable[[], bool], is_async: bool) -> Operation:
+    def add(self, new: Operation) -> None:
         if self.is_stopping:
             raise ApiError(503, STOPPING)
-        vm_ids = set(new.vm_ids)
-        ahead = sum(not vm_ids.isdisjoint(other.vm_ids) for other in self.unfinished)
-        if ahead >= MAX_QUEUE or (is_async and len(self.unfinished) >= MAX_OPERATIONS):
+        vm_ids, unfinished = set(new.vm_ids), self.unfinished()
+        ahead = sum(not vm_ids.isdisjoint(other.vm_ids) for other in unfinished)
+        if ahead >= MAX_QUEUE or (new.is_async and len(unfinished) >= MAX_OPERATIONS):
             raise ApiError(503, "Too many changes are queued; retry later")
-        clones = [other for other in self.by_id.values() if other.clone_id == new.vm_id]
-        new.creators = [other for other in clones if end_time(other) > new.requested]
-        self.by_id[new.id] = new
-        self.unfinished.append(new)
-        self.join(new, waiter, is_async)
+        new.serial = self.last_serial = self.last_serial + 1
+        self.waiting.append(new)
         self.schedule()
-        if not new.began and not new.result:
+        if new in self.waiting:
             log.info("change %s, %s by %s: queued", new.id, new, new.client)
             records.save(new)
-        return new
 
     def schedule(self) -> None:
         """Go through the queue in order of arrival: begin what may begin, end what never will."""
         with self.lock:
             now = time.monotonic()
-            running = [each for each in self.unfinished if each.began]
-            holders = {vm_id: each for each in running for vm_id in each.vm_ids}
-            busy = [each for each in running if each.busy_since]
+            holders = {vm_id: each for each in self.running for vm_id in each.vm_ids}
+            busy = [each for each in self.running if each.busy_since]
             limit = config.proxmox.max_commands or max(4, 2 * (os.cpu_count() or 1))
-            for operation in [each for each in self.unfinished if not each.began]:
+            for operation in list(self.waiting):
                 vm_ids = operation.vm_ids
                 ahead = [holders[vm_id] for vm_id in vm_ids if vm_id in holders]
                 blockers = ahead or commands_in_the_way(operation, busy, limit)
@@ -1326,7 +1336,7 @@ class OperationQueue:
                     if not blockers:
                         self.begin(operation)
                         busy.append(operation)
-                    elif now > operation.requested + patience:
+                    elif now > operation.arrived + patience:
                         raise overdue(operation, blockers, is_same_container=bool(ahead))
                 except ApiError as error:
                     self.end(operation, failure(error, NOTHING_DONE))
@@ -1336,12 +1346,13 @@ class OperationQueue:
 
     def schedule_forever(self) -> None:
         """Nothing tells the queue when a command becomes slow or a client disconnects."""
-        while True:
-            time.sleep(POLL_SECONDS)
+        for _ in attempts(math.inf, POLL_SECONDS):
             self.schedule()
 
     def begin(self, operation: Operation) -> None:
-        operation.began = operation.busy_since = time.monotonic()
+        self.waiting.remove(operation)
+        self.running.append(operation)
+        operation.began, operation.busy_since = time.time(), time.monotonic()
         log.info("change %s, %s by %s: started", operation.id, operation, operation.client)
         records.save(operation)
         in_background(self.run, operation, carry_out)
@@ -1370,10 +1381,13 @@ class OperationQueue:
         refusal = f"No id in {where} is free for the clone"
         with self.lock:
             # A just-deleted id is not reused: a client repeats a deletion if it lost the response.
-            recently = time.monotonic() - ID_REUSE_SECONDS
-            others = [each for each in self.by_id.values() if end_time(each) > recently]
+            now = time.time()
             users = {
-                vm_id: each for each in others if not each.did_nothing for vm_id in each.vm_ids
+                vm_id: each
+                for each in sorted(self.remembered(), key=BY_ARRIVAL)
+                if not each.ended or abs(now - each.ended) < ID_REUSE_SECONDS
+                if not each.did_nothing
+                for vm_id in each.vm_ids
             }
             for vm_id in candidates:
                 if vm_id not in users:
@@ -1386,28 +1400,16 @@ class OperationQueue:
         raise ApiError(409, refusal)
 
     def end(self, operation: Operation, result: Result) -> None:
-        """Record the result, and wake the clients that wait for it."""
-        try:
-            if operation.route.scales and operation.process == self.process:
-                count_scaling(operation.route.scales, operation.vm_id, result.status)
-        except Exception:  # a metric must not keep the operation from ending
-            log.exception("internal error in counting %s", operation)
+        """Move an operation into its history, and wake the clients that wait for it."""
         with self.lock:
-            operation.ended = time.monotonic()
-            operation.result = result
-            operation.creators = []
-            if operation.id in self.by_id:  # otherwise it was refused on arrival
-                self.unfinished.remove(operation)
-                self.finished.append(operation)
-                records.save(operation)
-            while len(self.finished) > MAX_OPERATIONS:
-                records.forget(self.by_id.pop(self.finished.popleft().id))
-            name = f"change {operation.id}, {operation} by {operation.client}"
-            summary = f"{result.status} {result.error['error']}" if result.error else "done"
-            log.info("%s: %s, after %.1f s", name, summary, operation.ended - operation.requested)
-            if result.error and result.outcome != NOTHING_DONE:
-                details = result.error.get("details", result.error["error"])
-                log.warning("%s: %s: %s", name, result.outcome, details)
+            (self.running if operation in self.running else self.waiting).remove(operation)
+            operation.ended, operation.result, operation.creators = time.time(), result, []
+            records.save(operation)
+            history = self.history_of(operation)
+            history.append(operation)
+            while len(history) > MAX_OPERATIONS:
+                records.forget(history.popleft())
+            log_result(operation, result)
             operation.done.set()
 
     def wait_for_result(self, operation: Operation, waiter: Callable[[], bool]) -> Result:
@@ -1415,15 +1417,19 @@ class OperationQueue:
         seconds = config.proxmox.long_change_timeout_seconds
         if operation.route.scales:
             seconds = config.proxmox.change_timeout_seconds
-        joined = time.monotonic()
+        deadline = math.inf  # the wait for its turn does not count
         message = "The client disconnected; the change goes on"
-        while not operation.done.wait(POLL_SECONDS) and not waiter():
-            if operation.began and time.monotonic() > max(operation.began, joined) + seconds:
+        while True:
+            if operation.began:
+                deadline = min(deadline, time.monotonic() + seconds)
+            if operation.done.wait(POLL_SECONDS) or waiter():
+                break
+            if time.monotonic() > deadline:
                 message = f"{operation} did not finish in {seconds} s; it is still running"
                 break
         with self.lock:
             operation.waiters.discard(waiter)
-            if not operation.began:
+            if operation in self.waiting:
                 self.schedule()  # it is cancelled if this was its last client
             if operation.result:
                 return operation.result
@@ -1439,17 +1445,29 @@ class OperationQueue:
 
     def wait_until_idle(self) -> None:
         """Wait for the changes that have begun, however long they take."""
-        for operation in list(self.unfinished):
+        for operation in self.unfinished():
             operation.done.wait()
         records.flush()
 
 
 STOPPING = "The daemon is stopping; retry later"
+BY_ARRIVAL = attrgetter("serial", "requested")  # the records of version 1.5.0 have no serial
 operations = OperationQueue()
 
 
-def end_time(operation: Operation) -> float:
-    return math.inf if operation.ended is None else operation.ended
+def log_result(operation: Operation, result: Result) -> None:
+    """Log and count how an operation has ended."""
+    name = f"change {operation.id}, {operation} by {operation.client}"
+    summary = f"{result.status} {result.error['error']}" if result.error else "done"
+    log.info("%s: %s, after %.1f s", name, summary, time.time() - operation.requested)
+    if result.error and result.outcome != NOTHING_DONE:
+        details = result.error.get("details", result.error["error"])
+        log.warning("%s: %s: %s", name, result.outcome, details)
+    try:
+        if operation.route.scales and operation.process == operations.process:
+            count_scaling(operation.route.scales, operation.vm_id, result.status)
+    except Exception:  # a metric must not keep the operation from ending
+        log.exception("internal error in counting %s", operation)
 
 
 def overdue(operation: Operation, blockers: list[Operation], is_same_container: bool) -> ApiError:
@@ -1474,34 +1492,33 @@ RECORDED: dict[str, type | tuple[type, ...]] = {
     "clone_id": (int, type(None)),
     "process": str,
     "pool": str,
+    "serial": int,
+    "requested": (int, float),
+    "began": (int, float, type(None)),
+    "ended": (int, float, type(None)),
 }
-TIMES = "requested", "began", "ended"
 
 
 def format_record(operation: Operation) -> JSON:
     result = operation.result._asdict() if operation.result else None  # first: it is set last
-    record = {name: getattr(operation, name) for name in (*RECORDED, *TIMES)}
-    record |= {name: operation.epoch + record[name] for name in TIMES if record[name] is not None}
+    record = {name: getattr(operation, name) for name in RECORDED}
     return {**record, "endpoint": operation.route.path, "result": result}
 
 
 def parse_record(line: str) -> Operation | None:
     """Return None if a line is damaged."""
     try:
-        record = {"pool": "", **json.loads(line)}  # the first format has no pool
+        record = {"pool": "", "serial": 0, **json.loads(line)}  # these were added later
         if not all(isinstance(record[name], kind) for name, kind in RECORDED.items()):
             return None
         route = ENDPOINTS[record["endpoint"]]
         operation = Operation(route, **{name: record[name] for name in RECORDED})
-        for name in TIMES:
-            if record[name] is not None:  # the clock may have been set back since
-                setattr(operation, name, min(record[name] - operation.epoch, time.monotonic()))
         if record["result"]:
             operation.result = Result._make(record["result"][name] for name in Result._fields)
             operation.done.set()
         describe_operation(operation)  # a wrong value must fail now, and not in a request
         return operation if operation.vm_id >= MIN_ID else None
-    except (ValueError, TypeError, LookupError, OverflowError):
+    except (ValueError, TypeError, LookupError, OverflowError, OSError):
         return None
 
 
@@ -2427,7 +2444,7 @@ def list_operations(
     with operations.lock:
         rows = [
             describe_operation(operation)
-            for operation in reversed(operations.by_id.values())
+            for operation in sorted(operations.remembered(), key=BY_ARRIVAL, reverse=True)
             if id.lower() in ("", operation.id) and pool in ("", operation.pool)
             if not vm_id or vm_id in operation.vm_ids
         ]
@@ -2451,9 +2468,9 @@ def describe_operation(operation: Operation) -> OperationJSON:
         client=operation.client,
         state=state,
         outcome=outcome,
-        requested=utc(operation.epoch + operation.requested),
-        began=utc(operation.epoch + operation.began) if operation.began else None,
-        ended=utc(operation.epoch + operation.ended) if operation.ended else None,
+        requested=utc(operation.requested),
+        began=utc(operation.began) if operation.began else None,
+        ended=utc(operation.ended) if operation.ended else None,
         status=result.status if result else None,
         error=error["error"] if error else None,
         details=error.get("details") if error else None,
@@ -3671,11 +3688,10 @@ metrics = Metrics()
 def render_own_metrics() -> str:
     stat = (read_text("/proc/self/stat") or "").rpartition(")")[2].split()
     virtual_bytes, resident_pages = map(int, stat[20:22])  # vsize and rss in proc(5)
-    unfinished = list(operations.unfinished)
     gauges = {
         Metric.REQUESTS_IN_PROGRESS: len(connections_in(Phase.HANDLING)),
-        Metric.RUNNING_CHANGES: sum(bool(operation.began) for operation in unfinished),
-        Metric.QUEUED_CHANGES: sum(not operation.began for operation in unfinished),
+        Metric.RUNNING_CHANGES: len(operations.running),
+        Metric.QUEUED_CHANGES: len(operations.waiting),
         Metric.CPU_SECONDS: time.process_time(),
         Metric.OPEN_FDS: len(os.listdir("/proc/self/fd")) - 1,  # without that of the listing
         Metric.MAX_FDS: os.sysconf("SC_OPEN_MAX"),
@@ -3734,7 +3750,7 @@ FAILURE_REASONS = {
 }
 
 
-# The ids of containers that are known to exist, or to have existed. Only these become labels, because
+# The ids of the containers that a request or a scrape has found. Only these become labels, because
 # a client can make up any number of ids, and each would be a series.
 seen_ids: set[int] = set()
 
@@ -3987,7 +4003,7 @@ def submit_change(route: Endpoint, parameters: JSON, request: Request, key: str)
     client = f"{request.client} with key {key_id}" if key_id else request.client
     idempotency_key = request.headers.get("idempotency-key", "")
     is_async = "respond-async" in request.headers.get("prefer", "").lower()
-    operation = Operation(
+    new = Operation(
         route,
         parameters,
         client,
@@ -3998,12 +4014,14 @@ def submit_change(route: Endpoint, parameters: JSON, request: Request, key: str)
         process=operations.process,
         pool=config.roles.get(key, Role()).pool,
         key=key,
+        is_async=is_async,
+        waiters=set() if is_async else {request.has_disconnected},
     )
-    operation = operations.submit(operation, request.has_disconnected, is_async)
+    operation = operations.submit(new)
 
     # What a client has been told must still be known after a crash, so the records are flushed.
-    has_failed = operation.result and operation.result.error
-    if is_async and not has_failed:
+    repeats_a_failure = operation is not new and operation.result and operation.result.error
+    if is_async and not repeats_a_failure:
         records.flush()
         body = Accepted(status="accepted", message=f"Accepted: {operation}", operation=operation.id)
         location = f"/operations?id={operation.id}"

@@ -4292,13 +4292,44 @@ def test_operations_are_forgotten_in_the_order_of_their_end(start):
     with api.host.hold("resize", 104):
         slow = api.background(change, api, "resize", headers=ONCE)
         api.host.wait_until_held("resize", 104)
-        assert [change(api, "set", 105).status for _ in range(3)] == [200] * 3
-    assert slow.result().status == change(api, "set", 105).status == 200
+        assert keyed_changes(api, "abc", 105) == [200] * 3
+    assert [slow.result().status] == keyed_changes(api, "d", 105) == [200]
     assert_success(change(api, "resize", headers=ONCE), GROWN)
     assert api.host.changes().count("pct resize 104 rootfs +5G") == 1
     remembered = {f"{row['id']}.jsonl" for row in get_data(api, "/operations")}
     assert len(remembered) == 2
     assert set(os.listdir(api.host.records)) == remembered
+
+
+def keyed_changes(api, names, vm_id=104, key=KEY):
+    """Set a container's cores once with each of these idempotency keys; return the statuses."""
+    headers = ({"Idempotency-Key": name} for name in names)
+    return [change(api, "set", vm_id, key=key, headers=each).status for each in headers]
+
+
+@table("key, other_key, other_id", {"pool": (WEB_KEY, KEY, 107), "ordinary": (KEY, DB_KEY, 106)})
+def test_only_later_keyed_changes_of_its_own_pool_push_a_key_out(
+    start, start_with_pools, key, other_key, other_id
+):
+    options = {"constants": {"MAX_OPERATIONS": 3}, "pool_keys": POOL_KEYS}
+    api = start_with_pools(**options)
+
+    def count_resizes_after_a_repeat():
+        assert change(api, "resize", key=key, headers=ONCE).status == 200
+        return api.host.changes().count("pct resize 104 rootfs +5G")
+
+    assert count_resizes_after_a_repeat() == 1
+    assert keyed_changes(api, "abc", other_id, other_key) == [200] * 3
+    assert [change(api, "set", key=key).status for _ in range(3)] == [200] * 3
+    api.host.inject("set", 104, stderr=BACKUP_LOCK + "\n")
+    assert keyed_changes(api, "abc", key=key) == [409] * 3
+    api.host.clear_fault("set", 104)
+    api = restart(start, api, **options)
+    assert keyed_changes(api, "de", key=key) == [200] * 2
+    assert count_resizes_after_a_repeat() == 1
+    assert len(get_data(api, "/operations")) == 9
+    assert keyed_changes(api, "f", key=key) == [200]
+    assert count_resizes_after_a_repeat() == 2
 
 
 def test_an_asynchronous_request_is_accepted_with_a_location(start):
@@ -4863,6 +4894,40 @@ def test_a_record_from_the_future_does_not_reserve_an_id_for_long(start):
     old.host.add(104)
     write_file(old.host.records / "5f0c9d1be2a37468.jsonl", DONE_LINE.replace("17000", "40000"))
     assert clone_with_any_id(restart(start, old, constants={"ID_REUSE_SECONDS": 0}), 104) == 100
+
+
+def test_a_clock_that_is_behind_changes_neither_the_times_nor_the_order_of_records(start):
+    """The first record is from a time at which the clock was far ahead of today's."""
+    options = {"constants": {"MAX_OPERATIONS": 3}}
+    api = start_with_record(start, DONE_LINE.replace("17000", "40000"))
+    api.host.add(104)
+    assert keyed_changes(api, "ab") == [200] * 2
+    rows = operations(api)
+    assert [row["requested"][:4] == "2096" for row in rows] == [False, False, True]
+    api = restart(start, api, **options)
+    assert operations(api) == rows
+    assert keyed_changes(api, "c") == [200]
+    assert operations(api)[1:] == rows[:2], "the first to arrive is the first to go"
+
+
+@table(
+    "field, key, other_key",
+    {"a pool": ('"pool": "web", ', WEB_KEY, DB_KEY), "no pool": ('"pool": "", ', KEY, WEB_KEY)},
+)
+def test_the_pool_of_a_released_record_decides_who_sees_it(start, pools, field, key, other_key):
+    write_file(pools.host.records / "5f0c9d1be2a37468.jsonl", "{" + field + DONE_LINE[1:])
+    api = restart(start, pools, pool_keys=POOL_KEYS)
+    counts = [len(api.get("/operations", key=each).body["data"]) for each in (key, other_key)]
+    assert counts == [1, 0]
+
+
+def test_a_record_is_written_with_the_released_fields(pools):
+    assert change(pools, "clone", key=WEB_KEY, headers=ONCE).status == 200
+    (path,) = pools.host.records.iterdir()
+    written, released = json.loads(path.read_text().splitlines()[-1]), json.loads(DONE_LINE)
+    assert written.keys() == {*released, "pool", "serial"}
+    assert (written["pool"], written["result"].keys()) == ("web", released["result"].keys())
+    assert all(type(written[name]) is type(value) for name, value in released.items())
 
 
 def test_records_are_private_and_contain_no_keys(start):
@@ -6930,9 +6995,10 @@ MAY_USE = {
     "ENDPOINTS", "ENDPOINTS.get", "ENDPOINTS.items", "ENDPOINTS.values", "log.error",
     "log.exception", "log.handlers", "log.info", "log.propagate", "log.setLevel", "log.warning",
     # The queue: `submit` is the one way to a change
-    "operations.by_id.values", "operations.close", "operations.is_stopping", "operations.lock",
-    "operations.process", "operations.start", "operations.submit", "operations.unfinished",
-    "operations.wait_for_result", "operations.wait_until_idle", "records.flush", "records.load",
+    "BY_ARRIVAL", "operations.close", "operations.is_stopping", "operations.lock",
+    "operations.process", "operations.remembered", "operations.running", "operations.start",
+    "operations.submit", "operations.wait_for_result", "operations.wait_until_idle",
+    "operations.waiting", "records.flush", "records.load",
     # The standard library
     "os.EX_CONFIG", "os.O_CLOEXEC", "os.O_DIRECTORY", "os.O_NOFOLLOW", "os.O_PATH", "os.O_RDONLY",
     "os._exit", "os.close", "os.cpu_count", "os.environ", "os.environ.get", "os.listdir", "os.open",
@@ -7005,7 +7071,7 @@ def test_the_read_only_part_uses_only_what_cannot_act():
         "run_to_read(Node('a'), 'pct destroy', ['104'])",
         "shutil.rmtree('/srv')",
         "getattr(os, 'unlink')('/srv')",
-        "operations.begin(operations.unfinished[0])",
+        "operations.begin(operations.waiting[0])",
         "from pathlib import Path",
     ],
 )
