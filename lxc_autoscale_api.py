@@ -107,6 +107,7 @@ OUTAGE_SECONDS = 30  # for /etc/pve or a node to be back, if a change has begun
 VOLUME_SECONDS = 0.9  # for the usage of a mount point, whose storage may hang
 REPORT_SECONDS = 60  # after which a node's report is too old; one comes every 10 s
 RECORD_SECONDS = 5  # for the record of an operation to be written
+NEEDED_RECORD_SECONDS = 20  # the same, if the change must not begin without it
 TURN_SECONDS = 60  # for an operation to wait for its turn
 QUEUE_SECONDS = 3600  # the same, if its client does not wait (202)
 SLOW_SECONDS = 30  # after which a command no longer counts against proxmox.max_commands
@@ -1131,6 +1132,7 @@ class Operation:
     macs: set[str] | None = None  # of its container on arrival, if that existed
     creators: list[Operation] = field(default_factory=list)  # pending clones with its vm_id
     clone_macs: set[str] | None = None  # of the clone that it has created
+    queued_line: Future[bool] | None = None  # the job that records it as queued
     done: threading.Event = field(default_factory=threading.Event)
 
     def __str__(self) -> str:
@@ -1187,7 +1189,7 @@ def carry_out(operation: Operation) -> Result:
             operations.reserve_id(operation, free_ids())
         before = {each: fetch_container(node, each) for each in operation.vm_ids}
         refuse_if_replaced(before[vm_id], operation)
-        records.confirm_begun(operation)
+        record_begun(operation)
     except ApiError as error:
         return failure(error, NOTHING_DONE)
     change = Change(vm_id, before, partial(operations.set_busy, operation))
@@ -1314,7 +1316,7 @@ class OperationQueue:
         self.schedule()
         if new in self.waiting:
             log.info("change %s, %s by %s: queued", new.id, new, new.client)
-            records.save(new)
+            new.queued_line = records.save(new)
 
     def schedule(self) -> None:
         """Go through the queue in order of arrival: begin what may begin, end what never will."""
@@ -1354,7 +1356,7 @@ class OperationQueue:
         self.running.append(operation)
         operation.began, operation.busy_since = time.time(), time.monotonic()
         log.info("change %s, %s by %s: started", operation.id, operation, operation.client)
-        records.save(operation)
+        records.save(operation)  # after a stop, the next process has to wait for it
         in_background(self.run, operation, carry_out)
 
     def run(self, operation: Operation, work: Callable[[Operation], Result]) -> None:
@@ -1392,7 +1394,6 @@ class OperationQueue:
             for vm_id in candidates:
                 if vm_id not in users:
                     operation.clone_id = vm_id
-                    records.save(operation)
                     return
                 if users[vm_id].route.call is delete_clone:
                     delay = f"it can be reused after {ID_REUSE_SECONDS} s"
@@ -1500,7 +1501,7 @@ RECORDED: dict[str, type | tuple[type, ...]] = {
 
 
 def format_record(operation: Operation) -> JSON:
-    result = operation.result._asdict() if operation.result else None  # first: it is set last
+    result = operation.result._asdict() if operation.result else None
     record = {name: getattr(operation, name) for name in RECORDED}
     return {**record, "endpoint": operation.route.path, "result": result}
 
@@ -1523,14 +1524,15 @@ def parse_record(line: str) -> Operation | None:
 
 
 class Records:
-    """Writes in a thread of its own, so that a disk that hangs delays a change only briefly."""
+    """Writes in a thread of its own, so that a disk that hangs delays a change only briefly.
+
+    Each job is a Future, whose result says whether it has worked.
+    """
 
     def __init__(self) -> None:
         self.directory = ""  # without one, nothing is recorded
         self.writer = ThreadPoolExecutor(1, "records")
-        self.last_job: Future[None] | None = None
-        self.overdue_job: Future[None] | None = None  # until it is done, the disk hangs
-        self.says_queued: set[str] = set()  # operations whose record may say that nothing was done
+        self.behind_since = math.inf  # when the job that is being written was submitted
 
     def path(self, operation: Operation) -> str:
         return f"{self.directory}/{operation.id}.jsonl"
@@ -1548,84 +1550,102 @@ class Records:
 
     def read(self, path: str) -> Operation | None:
         """Return the last state in a record."""
-        try:
-            text = read_text(path)
-        except OSError:
-            text = ""
-        if text is None:  # the previous process has just deleted it
-            return None
-        for torn_lines, line in enumerate(filter(None, reversed(text.split("\n")))):
-            operation = parse_record(line)
-            if operation and self.path(operation) == path:
-                if torn_lines:  # they may have said that it began
-                    operation.began = operation.began or operation.requested
-                return operation
+        with suppress(OSError):
+            lines = [line for line in (read_text(path) or "").split("\n") if line]
+            if not lines:  # the disk was full, or the previous process has just deleted it
+                self.submit(delete_file, path, False)
+                return None
+            for torn_lines, line in enumerate(reversed(lines)):
+                operation = parse_record(line)
+                if operation and self.path(operation) == path:
+                    if torn_lines:  # they may have said that it began
+                        operation.began = operation.began or operation.requested
+                    return operation
         log.error("the record %s is damaged or unreadable; it is skipped and kept", path)
         return None
 
-    def save(self, operation: Operation) -> None:
-        if self.directory:
-            self.last_job = self.writer.submit(self.write, operation)
+    def save(self, operation: Operation, sync: bool = False) -> Future[bool]:
+        line = redact(json.dumps(format_record(operation)))
+        return self.submit(append_line, self.path(operation), line, sync)
 
-    def forget(self, operation: Operation) -> None:
-        if self.directory:
-            self.last_job = self.writer.submit(self.delete, operation)
+    def forget(self, operation: Operation, sync: bool = False) -> Future[bool]:
+        return self.submit(delete_file, self.path(operation), sync)
 
-    def flush(self, insist: bool = False) -> None:
-        """Wait for what has been saved; if the disk is known to hang, only with `insist`."""
-        job = self.last_job
-        if job and (insist or not self.overdue_job or self.overdue_job.done()):
+    def flush(self) -> None:
+        """Wait briefly for all that has been saved."""
+        self.wait(self.submit(lambda: None), RECORD_SECONDS)
+
+    def submit(self, write: Callable[..., None], *arguments: object) -> Future[bool]:
+        def job(submitted: float) -> bool:
+            self.behind_since = submitted
             try:
-                job.result(RECORD_SECONDS)
-            except FutureTimeout:
-                self.overdue_job = job
-                log.error("%s cannot be written within %s s", self.directory, RECORD_SECONDS)
+                if self.directory:
+                    write(*arguments)
+                return True
+            except OSError as error:
+                log.error("%s cannot be written: %s", arguments[0], error.strerror)
+                return False
+            finally:
+                self.behind_since = math.inf
 
-    def confirm_begun(self, operation: Operation) -> None:
-        """Make sure that no record says `queued` when the first command starts."""
-        self.flush(insist=operation.id in self.says_queued)
-        if operation.id in self.says_queued:
-            reason = f"its record in {self.directory} can be neither updated nor deleted"
-            raise ApiError(503, f"The change was not begun, because {reason}")
+        return self.writer.submit(job, time.monotonic())
 
-    def write(self, operation: Operation) -> None:
-        """Append the state as it is now, which after a hang may be later than when it was saved."""
+    def wait(self, job: Future[bool], seconds: float) -> bool:
+        """Return whether a job works in time. The time counts from when the disk began to hang."""
+        now = time.monotonic()
         try:
-            with open(self.path(operation), "a", encoding="ascii") as file:
-                if not operation.began:
-                    self.says_queued.add(operation.id)
-                record = format_record(operation)
-                file.write(f"\n{redact(json.dumps(record))}\n")  # never on a torn line
-                file.flush()
-                if record["began"] and not record["result"]:  # this must survive a power failure
-                    os.fsync(file.fileno())
-                    self.sync_directory()
-            if record["began"] or record["result"]:
-                self.says_queued.discard(operation.id)
-        except OSError as error:
-            log.error("%s cannot be written: %s", self.path(operation), error.strerror)
-            if operation.id in self.says_queued:  # no record is better than a false one
-                self.delete(operation)
+            return job.result(max(0, min(now, self.behind_since) + seconds - now))
+        except FutureTimeout:
+            log.error("%s cannot be written within %s s", self.directory, seconds)
+            return False
 
-    def delete(self, operation: Operation) -> None:
-        try:
-            with suppress(FileNotFoundError, NotADirectoryError):
-                os.unlink(self.path(operation))
-                if operation.id in self.says_queued:
-                    self.sync_directory()
-            self.says_queued.discard(operation.id)
-        except OSError as error:
-            log.error("%s cannot be deleted: %s", self.path(operation), error.strerror)
 
-    def sync_directory(self) -> None:
-        fd = os.open(self.directory, os.O_RDONLY)
-        try:
-            os.fsync(fd)
-        finally:
-            os.close(fd)
+def append_line(path: str, line: str, sync: bool) -> None:
+    with open(path, "a", encoding="ascii") as file:
+        file.write(f"\n{line}\n")  # never on a torn line
+        if sync:
+            file.flush()
+            os.fsync(file.fileno())
+            sync_directory_of(path)
+
+
+def delete_file(path: str, sync: bool) -> None:
+    with suppress(FileNotFoundError, NotADirectoryError):
+        os.lstat(path)  # on a read-only file system, unlink fails also if there is no such file
+        os.unlink(path)
+        if sync:
+            sync_directory_of(path)
+
+
+def sync_directory_of(path: str) -> None:
+    fd = os.open(os.path.dirname(path), os.O_RDONLY)
+    try:
+        os.fsync(fd)
+    finally:
+        os.close(fd)
 
 
 records = Records()
+
+
+def record_begun(operation: Operation) -> None:
+    """Record that the first command is about to start. Raise 503 if a crash could hide that."""
+    # If the line "queued" is not written yet, it never will be.
+    says_queued = operation.queued_line is not None and not operation.queued_line.cancel()
+    job = records.save(operation, sync=True)
+    unwritable = f"The change was not begun, because {records.directory} cannot be written"
+    if operation.idempotency_hash:  # without the record, a retry would do it again
+        if not records.wait(job, NEEDED_RECORD_SECONDS):
+            raise ApiError(503, f"{unwritable}; check whether that disk is full or hangs")
+        if operations.is_stopping:  # the next process may have read the directory already
+            raise ApiError(503, STOPPING)
+    elif says_queued:  # after a crash, that would mean nothing_done; no record is better
+        if records.wait(job, NEEDED_RECORD_SECONDS):
+            return
+        if not records.wait(records.forget(operation, sync=True), RECORD_SECONDS):
+            raise ApiError(503, f"{unwritable}; a change that need not queue still works")
+    else:  # a stop must work while a disk is slow
+        records.wait(job, RECORD_SECONDS)
 
 
 def identify(pid: int) -> str:

@@ -12,6 +12,7 @@ checked for the facts that they must contain, because their wording is not part 
 """
 
 import ast
+import concurrent.futures
 import contextlib
 import ctypes
 import dataclasses
@@ -337,6 +338,7 @@ LIMITS = {
     "VOLUME_SECONDS": 0.9,
     "TURN_SECONDS": 60,
     "RECORD_SECONDS": 5,
+    "NEEDED_RECORD_SECONDS": 20,
     "QUEUE_SECONDS": 3600,
     "SLOW_SECONDS": 30,
     "STATE_SECONDS": 3,
@@ -4871,7 +4873,6 @@ def test_an_unfinished_record_is_nothing_done_only_if_it_says_queued(start, text
 @table(
     "text",
     {
-        "empty": "",
         "binary": b"\0\xff" * 300,
         "another JSON value": "[1]\n",
         "a missing field": DONE_LINE.replace('"client"', '"other"'),
@@ -4887,6 +4888,12 @@ def test_a_damaged_record_is_named_and_skipped(start, text):
     api = start_with_record(start, text)
     api.wait_for_log("5f0c9d1be2a37468.jsonl", "error_log")
     assert get_data(api, "/operations") == []
+    assert (api.stop(), os.listdir(api.host.records)) == (0, ["5f0c9d1be2a37468.jsonl"])
+
+
+def test_an_empty_record_is_deleted_without_an_error(start):
+    api = start_with_record(start, "")
+    assert (api.stop(), os.listdir(api.host.records), api.log("error_log")) == (0, [], "")
 
 
 def test_a_record_from_the_future_does_not_reserve_an_id_for_long(start):
@@ -4951,18 +4958,81 @@ def test_without_a_state_directory_operations_are_only_in_memory(start):
     assert (old.stop(), old.log("error_log")) == (0, "")
 
 
-def test_changes_go_on_if_the_state_directory_cannot_be_written(start):
+def test_only_changes_without_a_key_go_on_if_the_state_directory_cannot_be_written(start):
     old = start()
     old.host.add(104)
     old.host.records.rmdir()
     old.host.records.touch()  # root may write whatever a directory's mode says
     api = restart(start, old)
     with api.host.hold("set", 104):
-        assert change(api, "set", headers=ASYNC).status == 202
-        assert change(api, "resize", headers={**ONCE, **ASYNC}).status == 202
-    assert_success(change(api, "resize", headers=ONCE), GROWN)
-    assert len(api.host.changes()) == 2
+        assert [change(api, "set", headers=ASYNC).status for _ in range(2)] == [202, 202]
+    error = Mentions(api.host.records)
+    assert_error(change(api, "resize", headers=ONCE), 503, "nothing_done", error=error)
+    assert api.host.changes() == ["pct set 104 --cores 1"] * 2
     wait_until(lambda: api.log("error_log") == Mentions(api.host.records, "cannot be written"))
+    api.host.records.unlink()
+    api.host.records.mkdir()
+    assert_success(change(api, "resize", headers=ONCE), GROWN)
+
+
+@contextlib.contextmanager
+def hanging_records(api):
+    """Let the writer of the records hang until the block ends, at the last line of a change."""
+    api.host.add_many([104, 106])
+    with api.host.hold("set", 106):
+        request = api.background(change, api, "set", 106)
+        api.host.wait_until_held("set", 106)
+        (path,) = api.host.records.iterdir()
+        make_hang(path)
+    assert request.result().status == 200
+    yield
+    with open(path, "rb") as fifo:
+        path.unlink()
+        fifo.read()
+
+
+def test_a_keyed_change_waits_for_its_record_while_others_go_on(start):
+    api = start(constants={"RECORD_SECONDS": 1, "NEEDED_RECORD_SECONDS": 600})
+    api.host.add(105, running=True)
+    with hanging_records(api):
+        request = api.background(change, api, "resize", headers=ONCE)
+        wait_for_states(api, ["running"])
+        with api.host.hold("snapshot", 105):
+            assert change(api, "snapshot", 105, headers=ASYNC).status == 202
+            assert change(api, "stop", 105, headers=ASYNC).status == 202
+        wait_for_states(api, ["done", "done"], 105)
+        assert "pct resize 104 rootfs +5G" not in api.host.changes()
+    assert_success(request.result(), GROWN)
+    lines = (api.host.records / f"{operations(api, 105)[0]['id']}.jsonl").read_text().split("\n")
+    assert all(json.loads(line)["began"] for line in lines if line), "none says queued"
+
+
+def test_a_keyed_change_whose_record_hangs_is_refused_and_does_not_begin_late(start):
+    api = start(constants={"RECORD_SECONDS": 1, "NEEDED_RECORD_SECONDS": 4})
+    with hanging_records(api):
+        error = Mentions(api.host.records)
+        assert_error(change(api, "resize", headers=ONCE), 503, "nothing_done", error=error)
+    wait_until(lambda: change(api, "resize", headers=ONCE).status == 200)
+    assert api.host.changes()[1:] == ["pct resize 104 rootfs +5G"]
+
+
+def test_a_hang_is_waited_for_once():
+    records = module.Records()
+    records.behind_since = time.monotonic() - 600
+    assert records.wait(concurrent.futures.Future(), 600) is False
+
+
+def test_a_keyed_change_whose_record_lands_after_a_restart_is_not_done_twice(start):
+    old = start(constants={"RECORD_SECONDS": 1, "NEEDED_RECORD_SECONDS": 600})
+    with hanging_records(old):
+        first = old.background(change, old, "resize", headers=ONCE)
+        wait_for_states(old, ["running"])
+        empty = old.host.directory / "empty"  # the next process does not see that record
+        empty.mkdir()
+        new = restart(start, old, environment={"STATE_DIRECTORY": str(empty)})
+        assert_success(change(new, "resize", headers=ONCE), GROWN)
+    assert_error(first.result(), 503, "nothing_done")
+    assert old.host.changes()[1:] == ["pct resize 104 rootfs +5G"]
 
 
 @contextlib.contextmanager
@@ -4987,16 +5057,17 @@ def test_a_line_after_a_torn_one_is_read(start):
     assert operations(restart(start, old))[0]["state"] == "done"
 
 
-def test_a_disk_that_stalls_costs_only_the_queued_change_whose_time_runs_out(start):
-    api = start(constants={"RECORD_SECONDS": 3})
+def test_a_disk_that_stalls_for_a_moment_costs_no_queued_change(start):
+    api = start(constants={"RECORD_SECONDS": 1, "NEEDED_RECORD_SECONDS": 600})
     with queued_resize(api) as path:
+        wait_until(lambda: read_file(path))
         assert change(api, "snapshot", headers=ASYNC).status == 202
         make_hang(path)
-    wait_until(lambda: operations(api)[0]["began"])
-    with open(path, "rb") as fifo:  # the stall ends
-        path.unlink()
-        fifo.read()
-    wait_for_states(api, ["done", "failed", "done"])
+    wait_for_states(api, ["waiting", "running", "done"])
+    assert api.host.changes() == ["pct set 104 --cores 1"]
+    stalled = path.rename(api.host.directory / "stalled")
+    with contextlib.closing(os.fdopen(os.open(stalled, os.O_RDONLY | os.O_NONBLOCK))):
+        wait_for_states(api, ["done", "done", "done"])
 
 
 def test_a_queued_record_that_cannot_be_updated_is_deleted(api):
@@ -5011,7 +5082,7 @@ def test_a_queued_record_that_cannot_be_updated_is_deleted(api):
 
 @table("damage", {"an error": Path.mkdir, "a hang": os.mkfifo})
 def test_a_change_is_refused_if_its_record_would_go_on_saying_queued(start, damage):
-    api = start(constants={"RECORD_SECONDS": 2})
+    api = start(constants={"RECORD_SECONDS": 2, "NEEDED_RECORD_SECONDS": 2})
     with queued_resize(api) as path:
         wait_until(lambda: read_file(path))
         path.unlink()
