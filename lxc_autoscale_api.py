@@ -1445,9 +1445,11 @@ class OperationQueue:
         records.flush()
 
     def wait_until_idle(self) -> None:
-        """Wait for the changes that have begun, however long they take."""
-        for operation in self.unfinished():
-            operation.done.wait()
+        """Wait for this process's own changes and clients, however long they take."""
+        for _ in attempts(math.inf, TICK_SECONDS):
+            running = self.unfinished()
+            if not any(each.process == self.process or each.waiters for each in running):
+                break
         records.flush()
 
 

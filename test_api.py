@@ -4760,6 +4760,25 @@ def test_the_next_daemon_waits_for_a_change_that_the_old_one_is_finishing(start)
     assert old.process.wait(60) == 0
 
 
+def test_an_old_daemon_stays_only_for_its_own_changes_and_clients(start):
+    first = start()
+    first.host.add(104)
+    with first.host.hold("resize", 104):
+        assert change(first, "resize", headers={**ONCE, **ASYNC}).status == 202
+        first.host.wait_until_held("resize", 104)
+        idle = restart(start, first)
+        with_client = restart(start, idle, constants={"EXIT_SECONDS": 1})
+        assert idle.process.wait(60) == 0
+        repeat = with_client.background(change, with_client, "resize", headers=ONCE)
+        wait_until(lambda: metrics(with_client)["api_requests_in_progress"] == 2)
+        last = restart(start, with_client)
+        time.sleep(1.5)  # for a daemon that does not wait for its client to exit
+        wait_for_states(last, ["running"])
+    assert_success(repeat.result(), GROWN)
+    assert [each.process.wait(60) for each in (first, with_client)] == [0, 0]
+    wait_for_states(last, ["done"])
+
+
 def test_a_change_of_the_old_daemon_is_unknown_as_soon_as_that_is_killed(start):
     old = start()
     old.host.add(104)
