@@ -1131,6 +1131,7 @@ class Operation:
     busy_since: float | None = None  # its last command began then; None while it only waits
     macs: set[str] | None = None  # of its container on arrival, if that existed
     creators: list[Operation] = field(default_factory=list)  # pending clones with its vm_id
+    has_taken_id: bool = False  # its clone_id is in use, and no deletion is going to free it
     clone_macs: set[str] | None = None  # of the clone that it has created
     queued_line: Future[bool] | None = None  # the job that records it as queued
     done: threading.Event = field(default_factory=threading.Event)
@@ -1170,6 +1171,9 @@ def admit(operation: Operation, pending: list[Operation]) -> ApiError | None:
         confine(operation.key, operation.route, operation.parameters, pending)
         with suppress(NoSuchContainer):  # that is reported when its turn has come
             operation.macs = find(operation.vm_id).mac_addresses()
+        if operation.clone_id and operation.clone_id in guests():
+            deleted = [each.vm_id for each in pending if each.route.call is delete_clone]
+            operation.has_taken_id = operation.clone_id not in deleted
     except ApiError as error:
         return error
     return None
@@ -1333,6 +1337,8 @@ class OperationQueue:
                 try:
                     if self.is_stopping:
                         raise ApiError(503, STOPPING)
+                    if operation.has_taken_id:  # it must not hold up that container's changes
+                        raise ApiError(409, f"The id {operation.clone_id} is already in use")
                     if not operation.is_async and all(gone() for gone in operation.waiters):
                         raise ApiError(503, "The client disconnected while the change was queued")
                     if not blockers:

@@ -4104,6 +4104,18 @@ def test_a_clone_waits_for_a_pending_change_of_its_new_id(api):
     assert_success(clone.result(), CLONED, STARTED_CLONE)
 
 
+def test_a_clone_onto_a_taken_id_fails_at_once_and_holds_up_nothing(api):
+    api.host.add(104)
+    api.host.add(105, running=True)
+    with api.host.hold("snapshot", 104):
+        assert change(api, "snapshot", headers=ASYNC).status == 202
+        assert_error(change(api, "clone"), 409, "nothing_done", error=Mentions(105, "in use"))
+        assert change(api, "clone", headers=ASYNC).status == 202
+        rows = [(row["status"], row["outcome"]) for row in operations(api, 105)]
+        assert rows == [(409, "nothing_done")] * 2
+        assert_success(change(api, "stop", 105), "Stopped VM 105")
+
+
 def test_a_clone_does_not_get_an_id_that_a_pending_clone_has_named(api):
     api.host.add_many([104, 106])
     with api.host.hold("set", 104):
