@@ -45,6 +45,7 @@ import socket
 import ssl
 import subprocess
 import sys
+import tempfile
 import threading
 import time
 from bisect import bisect_left
@@ -83,7 +84,7 @@ from typing import (
 )
 from urllib.parse import parse_qsl, unquote
 
-VERSION = "1.5.0"
+VERSION = "1.6.0"
 CONFIG_PATH = "/etc/lxc_autoscale_ml/lxc_autoscale_api.yaml"
 SAMPLE_KEY = "your-secret-api-key"
 
@@ -2007,6 +2008,13 @@ class Output(NamedTuple):
 hung: list[subprocess.Popen[bytes]] = []  # killed, but blocked in the kernel
 
 
+def output_file() -> BinaryIO:
+    """Return a file for a command's output. A pipe would break if the daemon ended, and pct too."""
+    if hasattr(os, "memfd_create"):  # this works on a full disk; conda-forge's Python lacks it
+        return os.fdopen(os.memfd_create("output"), "w+b")
+    return tempfile.TemporaryFile()
+
+
 def execute(argv: list[str], timeout: int | None) -> Output:
     """Start a process and wait for it. Only a read has a timeout: a change is never killed."""
     hung[:] = [process for process in hung if process.poll() is None]
@@ -2016,8 +2024,7 @@ def execute(argv: list[str], timeout: int | None) -> Output:
     environment = {"PATH": os.environ.get("PATH", os.defpath), "LC_ALL": "C.UTF-8"}
     environment |= {"HOME": "/root", "USER": "root"}
     try:
-        # Files in memory: a pipe would break if the daemon ended, and pct with it.
-        out, err = (os.fdopen(os.memfd_create(name), "w+b") for name in ("out", "err"))
+        out, err = output_file(), output_file()
         process = subprocess.Popen(
             argv,
             stdin=subprocess.DEVNULL,
@@ -2075,13 +2082,15 @@ def execute_over_ssh(node: Node, argv: list[str], timeout: int | None) -> Output
 # Commands that only read
 
 
-def run_to_read(node: Node, name: str, arguments: list[str]) -> Step:
+def run_to_read(node: Node, name: str, arguments: list[str], harmless_exit: int = 0) -> Step:
     """Run a command that changes nothing, so it may be killed, and a client may always retry."""
     try:
         step = run_on(node, Command(name), arguments, config.proxmox.read_timeout_seconds)
     except (NotStarted, ResultUnknown) as error:
         message = f"{name} on node '{node.name}': {error.message}"
         raise ApiError(503, message, error.details) from None
+    if step.exit == harmless_exit:
+        step.error = None
     count_command(step)
     return step
 
@@ -2092,7 +2101,8 @@ def fetch_files(node: Node, paths: list[str]) -> list[str | None]:
     if node.local:
         check, *texts = read_texts([members, *paths])
     else:
-        step = run_to_read(node, "grep", ["-aH", "", members, *paths])
+        arguments = ["-aH", "", members, *paths]
+        step = run_to_read(node, "grep", arguments, harmless_exit=2)  # a file is missing
         lines: dict[str, str] = defaultdict(str)
         for path, _, line in (line.partition(":") for line in step.out):
             lines[path] += line + "\n"
@@ -4504,6 +4514,9 @@ Integers and booleans may be strings. A DELETE may have its parameters in a JSON
 OPTIONS work too. `lxc_id` and `container_id` stand for `vm_id`, `new_lxc_id` for `new_vm_id`, and
 `new_lxc_name` and `hostname` for `new_vm_name`, in which _ becomes -.
 
+An API key may be read-only, or confined to a resource pool. Such a pool key reaches only the
+containers in its pool and sees only its pool's operations, and its clones join the pool.
+
 A container may have 100 unfinished changes. A queued change is cancelled if its client disconnects
 or half-closes, and gets 409 or 503 after 60 s; with respond-async, it may wait for an hour. Each
 API key has its own idempotency keys, which last as long as their changes are in /operations.
@@ -4524,7 +4537,9 @@ def schema_of(kind: Any, components: JSON) -> JSON:
     if kind in SIMPLE_SCHEMAS:
         return SIMPLE_SCHEMAS[kind]
     if get_origin(kind) is Union:  # Optional[X]
-        return {"anyOf": [schema_of(get_args(kind)[0], components), {"type": "null"}]}
+        schema = schema_of(get_args(kind)[0], components)
+        unit = {"description": schema["description"]} if "description" in schema else {}
+        return {"anyOf": [schema, {"type": "null"}], **unit}  # viewers show only this description
     if get_origin(kind) is list:
         return {"type": "array", "items": schema_of(get_args(kind)[0], components)}
     name = kind.__name__.removesuffix("JSON")
@@ -4841,6 +4856,9 @@ class Server(ThreadingHTTPServer):
             longest.interrupt()
         return bool(idle)
 
+    def handle_error(self, request: Any, client_address: Any) -> None:
+        log.exception("internal error in a connection from %s", client_address[0])
+
     def shutdown_request(self, request: Any) -> None:
         self.clients.pop(request, None)
         super().shutdown_request(request)
@@ -5003,7 +5021,8 @@ class ServerConfig:
 
     @cached_property
     def proxy_networks(self) -> list[ipaddress.IPv4Network | ipaddress.IPv6Network]:
-        return [ipaddress.ip_network(proxy, strict=False) for proxy in self.trusted_proxies]
+        proxies = filter(None, self.trusted_proxies)  # a template may leave an empty item
+        return [ipaddress.ip_network(proxy, strict=False) for proxy in proxies]
 
     @property
     def address(self) -> str:
@@ -5125,11 +5144,19 @@ def read_config(path: str) -> Config:
                 message += " (the line has a tab; replace it with spaces)"
             messages.append(f"{path}:{at}: {message}")
         raise ConfigError("\n".join(messages))
+    return replace(new, warnings=tuple(find_doubts(path, document, new)))
+
+
+def find_doubts(path: str, document: Document, new: Config) -> Iterator[str]:
+    """Yield a warning for each setting that is valid, but probably not intended."""
     if document.values.get("containers.allowed", []) in (None, ""):  # its items are commented out
         place = f"{path}:{document.lines['containers.allowed']}"
         warning = "containers.allowed has no items, so ALL containers may be changed"
-        return replace(new, warnings=(f"{place}: {warning}; write [] if that is intended",))
-    return new
+        yield f"{place}: {warning}; write [] if that is intended"
+    for key in new.roles:
+        if re.search(r"\$[{(]|\{\{.+\}\}|^\$\w+$|^%\w+%$|^<.*>$", key):
+            warning = "looks like a variable or a placeholder, but that very text is the key"
+            yield f"{path}: key {fingerprint(key)} {warning}; nothing in this file is expanded"
 
 
 def build_config(document: Document, credential: str) -> Config:
@@ -5241,7 +5268,7 @@ class Document:
         elif isinstance(value, list) and None not in (items := tuple(map(rule.parse, value))):
             return items
         else:
-            self.reject(name, f"must be a list, each item {rule.description}")
+            self.reject(name, f"must be a list in [brackets], each item {rule.description}")
         return default
 
     def reject(self, name: str, error: str) -> None:
@@ -5354,8 +5381,10 @@ def load_yaml(text: str) -> Document:
             found = YAML_KEY.match(content)
             if not found and (content.startswith("[") or is_in_list):
                 raise ValueError(ONE_LINE)
+            if content.startswith("\t"):
+                raise ValueError("lines must be indented with spaces, and not with tabs")
             if not found:
-                raise ValueError("expected 'key: value', indented with spaces and not tabs")
+                raise ValueError("expected 'key: value': a plain name, a colon, and then a space")
             key, value = found[1].strip("\"'"), yaml_value(content[found.end() :])
             name = f"{section}.{key}"
             section_indent = indent if section_indent is None else section_indent

@@ -3225,6 +3225,12 @@ def test_the_headers_of_an_untrusted_proxy_are_ignored(start):
     assert "192.0.2.7" not in api.log("access_log")
 
 
+def test_an_empty_item_among_the_trusted_proxies_is_ignored(start):
+    api = start(server={"trusted_proxies": ["", "127.0.0.1"]})
+    assert get_as(api, "192.0.2.7").status == 200
+    api.wait_for_log(" 192.0.2.7 GET /routes 200 ", "access_log")
+
+
 # Errors of pct: status, outcome and text
 
 
@@ -3727,6 +3733,22 @@ def test_an_exception_in_a_request_is_an_internal_error(start):
     assert "injected" not in response.body["error"]
     api.wait_for_log("ZeroDivisionError: injected by a test", "error_log")
     assert api.get("/").status == 200
+
+
+@table("function", {"as it is accepted": "counted_as", "in its own thread": "client_of"})
+def test_an_exception_in_a_connection_reaches_the_error_log(start, function):
+    api = start(broken={function: "raise"})
+    with pytest.raises(ConnectionError):
+        api.get("/routes")
+    api.wait_for_log("ZeroDivisionError: injected by a test", "error_log")
+
+
+def test_commands_run_with_a_python_that_lacks_memfd_create(start):
+    code = "import os, runpy, sys; vars(os).pop('memfd_create', 0); del sys.argv[0]; "
+    code += "runpy.run_path(sys.argv[0], run_name='__main__')"
+    api = start(command=[sys.executable, "-ISc", code, MODULE])
+    api.host.add(104, lock="backup")
+    assert_error(change(api, "set"), 409, "nothing_done", error=BACKUP_LOCK, details=BACKUP_LOCK)
 
 
 def test_an_exception_in_a_change_is_an_internal_error_and_frees_the_container(start):
@@ -5586,6 +5608,15 @@ def test_one_failed_read_does_not_fail_a_change_that_has_begun(cluster):
     assert_success(request.result(), GROWN)
 
 
+def test_a_change_on_another_node_counts_no_failed_command(cluster):
+    cluster.host.add(104, node="pve2")
+    assert change(cluster, "set").status == 200
+    assert samples_of(cluster, "api_commands_total") == {
+        'api_commands_total{command="grep",result="ok"}': 1,
+        'api_commands_total{command="pct set",result="ok"}': 1,
+    }
+
+
 def test_a_read_that_hangs_on_another_node_times_out(start):
     api = start(nodes=NODES, proxmox={"read_timeout_seconds": 1})
     api.host.add(104, node="pve2")
@@ -6272,6 +6303,8 @@ def test_a_no_break_space_in_a_wrong_line_is_named(check_config, line, is_named)
         "tab before a comment": ("  max_cores: 4\t# four", [4], "has a tab"),
         "trailing tab": ("  max_cores: 4\t", [4], "has a tab"),
         "tab after the colon": ("  max_cores:\t4", [4], "has a tab"),
+        "list without brackets": ("  protected: 100, 101", [4], "[brackets]"),
+        "no space after the colon": ("  protected:[100]", [4], "then a space"),
         "section in braces": ("server: {}", [4], "braces"),
     },
 )
@@ -6279,6 +6312,22 @@ def test_an_error_in_the_configuration_names_its_cause(check_config, lines, numb
     result = check_config(f"{MINIMAL_CONFIG}containers:\n{lines}\n")
     assert refused_lines(result) == numbers
     assert result.stderr.splitlines() == [Mentions(cause)] * len(numbers)
+
+
+@pytest.mark.parametrize("line", ["  port:5000", "  /pool/web: 1"])
+def test_a_line_without_a_tab_is_not_blamed_for_one(check_config, line):
+    result = check_config(f"{MINIMAL_CONFIG}server:\n{line}\n")
+    assert (refused_lines(result), "tab" in result.stderr) == ([4], False)
+
+
+@pytest.mark.parametrize(
+    "form", ["${NAME}", "$NAME", "$(NAME)", "{{NAME}}", "%NAME%", "<NAME>", "db-${NAME}"]
+)
+def test_a_key_that_is_an_unexpanded_variable_loads_with_a_warning(check_config, form):
+    key = form.replace("NAME", "DB_KEY_FROM_THE_VAULT")
+    result = check_config(f"{MINIMAL_CONFIG}pool_keys:\n  db: ['{key}']\n")
+    assert (result.returncode, result.stderr) == (0, Mentions("warning", fingerprint(key)))
+    assert "VAULT" not in result.stderr
 
 
 def test_a_tab_in_a_comment_is_not_blamed(check_config):
@@ -7377,11 +7426,11 @@ def test_openapi_declares_byte_counts_as_int64(openapi, name):
     fields = openapi["components"]["schemas"][name]["properties"]
     int64 = {"type": "integer", "format": "int64", "description": "in bytes"}
     for field in ("network_in", "network_out", "disk_read", "disk_write"):
-        assert fields[field] == {"anyOf": [int64, {"type": "null"}]}
+        assert fields[field] == {"anyOf": [int64, {"type": "null"}], "description": "in bytes"}
 
 
 def test_openapi_has_what_the_readme_leaves_to_it(openapi):
-    assert openapi["info"]["description"] == Mentions(*module.ALIASES, 409, 504)
+    assert openapi["info"]["description"] == Mentions(*module.ALIASES, 409, 504, "pool key")
     status = openapi["paths"]["/resource/vm/status"]["get"]
     assert status["description"] == Matches(r"(?s)- `cores`.*\n- `addresses`.*")
 
