@@ -1957,7 +1957,7 @@ printf '\\0'; cat "$files/out"; cat "$files/err" >&2; rm -r "$files"
 exit $((code == 255 ? 1 : code))
 """
 # What ssh says if it could not connect or log in, so that the script was not begun.
-NO_LOGIN = re.compile(r"(?m)^ssh: |^Host key verif|Permission denied \(|banner exchange|^kex_")
+NO_LOGIN = re.compile(r"(?m)^ssh: |^Host key verif|Permission denied \([a-z]|banner exchange|^kex_")
 
 
 class NotStarted(ApiError):

@@ -9,6 +9,20 @@ parsers, are called directly.
 Every test starts with an empty host and a new daemon. Most use container 104, and 105 for its
 clone. Successful responses and command lines are compared as a whole. Errors and warnings are
 checked for the facts that they must contain, because their wording is not part of the API.
+
+The sections, each of which begins with a comment, come in this order:
+
+    set-up      fixtures, helpers, the released values of the limits
+    changes     the commands of each change, scaling, snapshots, clones
+    requests    read endpoints, parameters, HTTP, connections, authentication, resource pools,
+                rate limiting
+    failures    errors of pct, Proxmox HA, the queue, stopping the daemon, operations across a
+                restart, files that are replaced or hang, the health check, clusters
+    operation   metrics, logs, the configuration file, the command line, TLS, systemd
+    namespaces  real addresses and processes, starts and mount points
+    documents   the API's description of itself, and the README
+    functions   Proxmox's formats, labels, YAML, rules, the outcome rule, the rate limiter
+    programs    the demo, install.sh
 """
 
 import ast
@@ -626,8 +640,11 @@ def test_a_stop_is_refused_while_a_task_has_the_container_down(api, lock, kind):
     assert api.host.changes() == []
 
 
-def test_a_stopped_container_whose_task_will_not_start_it_is_already_stopped(api):
-    api.host.add(104, lock="snapshot")
+@pytest.mark.parametrize(
+    "lock", ["create", "destroyed", "disk", "fstrim", "mounted", "snapshot", "snapshot-delete"]
+)
+def test_a_stopped_container_whose_task_will_not_start_it_is_already_stopped(api, lock):
+    api.host.add(104, lock=lock)
     assert_success(change(api, "stop"), "Stopped VM 104", {"warnings": [Mentions("already")]})
     assert api.host.changes() == []
 
@@ -3796,6 +3813,38 @@ def test_the_commands_depend_on_what_ha_is_about_to_do(api, container, kind, com
     assert (api.host.changes(), api.host.is_running(104)) == (commands, running)
 
 
+@table(
+    "requested, running",
+    {
+        "started": ("started", True),
+        "enabled, its alias": ("enabled", True),
+        "stopped": ("stopped", False),
+        "disabled": ("disabled", False),
+    },
+)
+@pytest.mark.parametrize("kind", ["start", "stop", "rollback"])
+def test_each_state_that_can_be_requested_of_ha_is_understood(api, requested, running, kind):
+    state = "started" if running else "stopped"
+    api.host.add(104, snapshots=["old"], running=running, ha=(requested, state))
+    commands = {
+        ("start", False): [HA_START],
+        ("stop", True): [HA_STOP],
+        ("rollback", False): ["pct rollback 104 old"],
+        ("rollback", True): [HA_STOP, "pct rollback 104 old --start 1"],
+    }
+    assert change(api, kind).status == 200
+    assert api.host.changes() == commands.get((kind, running), [])
+
+
+@pytest.mark.parametrize(
+    "state", ["freeze", "migrate", "relocate", "request_start_balance", "fence", "recovery"]
+)
+def test_no_request_is_filed_in_a_state_in_which_ha_would_drop_it(api, state):
+    api.host.add(104, running=True, ha=("started", state))
+    assert_error(change(api, "stop"), 503, "nothing_done", error=Mentions(state))
+    assert api.host.changes() == []
+
+
 def test_a_state_that_ha_has_reached_needs_no_command(api):
     api.host.add(104, **RUNNING_UNDER_HA)
     assert_success(change(api, "start"), "Started VM 104", {"warnings": [TEXT]})
@@ -5576,6 +5625,7 @@ def test_a_change_on_an_offline_node_is_not_attempted(cluster):
         "no route": NO_ROUTE,
         "closed before login": "kex_exchange_identification: Connection closed by remote host",
         "wrong host key": "Host key verification failed.",
+        "no greeting": "Connection timed out during banner exchange",
         "login denied": "root@192.0.2.14: Permission denied (publickey,password).",
     },
 )
@@ -5586,10 +5636,23 @@ def test_a_failed_ssh_login_has_done_nothing(cluster, stderr):
     assert_error(response, 503, "nothing_done", error=Mentions("pve4"), details=Mentions(stderr))
 
 
-def test_a_connection_that_breaks_during_a_change_is_unknown(cluster):
+@pytest.mark.parametrize(
+    "stderr",
+    [
+        "client_loop: send disconnect: Broken pipe",
+        "Connection to 192.0.2.14 closed by remote host.",
+        "Connection closed by 192.0.2.14 port 22",
+        "Read from remote host 192.0.2.14: Connection reset by peer",
+        "Timeout, server 192.0.2.14 not responding.",
+        "ssh_dispatch_run_fatal: Connection to 192.0.2.14 port 22: message authentication code",
+        "rsync: open failed: Permission denied (13)",
+        "hook: ssh: connect to host backup port 22: Host key verification failed, kex_",
+        "",
+    ],
+)
+def test_a_connection_that_breaks_during_a_change_is_unknown(cluster, stderr):
     cluster.host.add(104, node="pve4")
-    broken = "client_loop: send disconnect: Broken pipe\n"
-    cluster.host.inject("ssh", "pve4", works=True, stderr=broken)
+    cluster.host.inject("ssh", "pve4", works=True, stderr=stderr + "\n")
     with cluster.host.hold("set", 104):
         assert_error(change(cluster, "set"), 504, "unknown", details=Mentions("pct set 104"))
     wait_until(lambda: cluster.host.config(104)["cores"] == "1")
@@ -8025,6 +8088,116 @@ def test_an_unknown_error_proves_nothing_unless_all_work_would_show(name, stderr
     assert outcomes(step(COMMANDS[name], stderr)) == expected
 
 
+# For each command: errors that prove a refusal, each with a similar one that proves nothing.
+NEAR_MISSES = {
+    "STOP": [
+        ("Configuration file 'a' does not exist", "stop failed: Configuration file 'a' is empty"),
+        ("snapshot 'a' does not exist", "lvremove: snapshot 'a' does not exist"),
+        ("403 Permission check failed (pool 'a' does not exist)", "pool 'a' does not exist"),
+        ("snapshot name 'current' (reserved name)", "(reserved name) was renamed"),
+        ("parameter 'a' not allowed for linked clones", "volume not allowed for linked clones"),
+        (NO_QUORUM, f"cannot write: {NO_QUORUM}"),
+        ("Unable to load access control list: 1", "hook: Unable to load access control list"),
+        (BACKUP_LOCK, f"hook failed: {BACKUP_LOCK}"),
+        ("CT 104 not running", "CT 104 did not stop"),
+        (FILE_LOCK, STORAGE_LOCK),
+        ("Failed to obtain guest migration lock", "Failed to obtain storage lock"),
+        ("can't remove CT 104 - protection mode enabled", "protection mode enabled, stopped"),
+        ("CT 104 - used in HA resources and", "CT 104 - removed from HA resources"),
+        ("needed by replication job '104-0'", "removing replication snapshots failed"),
+        ("unable to destroy CT 104 - container is running", "container is running out of memory"),
+        ("snapshot name 'a' already used", "lvcreate: snapshot name 'a' already used"),
+        ("unable to shrink disk size", "resize2fs: unable to shrink disk size"),
+        ("unable to clone mountpoint 'mp0'", "clone failed: unable to clone mountpoint 'mp0'"),
+        ("can't resize mount point owned by another container (1)", "can't resize mount point"),
+        ("Full clone of a running container is only", "Full clone of a volume failed"),
+        ("Cannot do full clones on a running container", "Cannot do full clones on this"),
+        ("can't rollback, 'a' is not most recent", "zfs error: cannot rollback to 'a'"),
+        ("you can't rollback if vm is a template", "zfs error: you can't rollback"),
+        ("unable to rollback to incomplete snapshot", "unable to rollback vm 104: vm is running"),
+        ("got no worker upid - start worker failed", "worker failed after its start"),
+    ],
+    "RESIZE": [
+        (OFFLINE, f"{OFFLINE} any more"),
+        ("connection check for storage 'a' failed", "connection to storage 'a' was lost"),
+        (NO_ZFS, "could not deactivate storage 'tank'"),
+        ("unable to activate storage 'a'", "unable to deactivate storage 'a'"),
+        ("cfs-lock 'storage-a' error: got lock request timeout", "cfs-lock 'storage-a' error: b"),
+        (NO_CEPH, NO_CEPH.replace("error", "resize 'a' error")),
+        (STORAGE_LOCK, "can't lock file '/var/lock/other' - got timeout"),
+        ("storage 'a' is disabled", "storage 'a' is full"),
+        ("no such logical volume pve/a", "no such file or directory"),
+        ("can't activate LV 'a'", "can't deactivate LV 'a'"),
+        ("unable to parse volume ID 'a'", "unable to parse volume size"),
+        ("cannot open 'a': dataset does not exist", "cannot destroy 'a': dataset does not exist"),
+        ("Could not determine current size of 'a'", "Could not determine new size of 'a'"),
+        ("Insufficient free space: 1", "Insufficient free inodes"),
+        ("not enough free space (1 < 2)", "No space left on device"),
+        ("free space in thin pool a/b reached threshold", "thin pool a/b ran out of free space"),
+        ("cannot create 'a': out of space", "cannot set property for 'a': out of space"),
+        ("size is greater than available space", "size is greater than the file system"),
+        ("Linked clone feature for 'a' is not available", "device 'a' is not available"),
+        ("content type 'rootdir' is not available", "content type 'rootdir' was removed"),
+        ("can't resize this image format", "can't resize this file system"),
+        ("btrfs quotas are currently not supported", "btrfs quota rescan failed"),
+    ],
+    "CLONE": [("CT 105 already exists on node 'a'", "volume 'vm-105-disk-0' already exists")],
+    "SET_LIVE": [(NO_PID, "unable to get memory usage"), ("open /proc/7 pid fd", "pid fd closed")],
+    "ROLLBACK": [(MIGRATION_LOCK, f"start failed: {MIGRATION_LOCK}")],
+    "ROLLBACK_AND_START": [(BACKUP_LOCK, f"start failed: {BACKUP_LOCK}")],
+    "HA_MANAGER": [
+        ("service 'ct:104' in error state", "service 'ct:104' had an error"),
+        ("service 'ct:104' not HA managed", "service 'ct:104' not started"),
+    ],
+}
+
+
+@pytest.mark.parametrize(
+    "name, refusal, near_miss",
+    [(name, *pair) for name, pairs in NEAR_MISSES.items() for pair in pairs],
+)
+def test_an_error_that_only_resembles_a_refusal_proves_nothing(name, refusal, near_miss):
+    assert outcomes(step(COMMANDS[name], refusal))[0] == "nothing_done"
+    assert outcomes(step(COMMANDS[name], near_miss)) == NEVER_NOTHING_DONE
+
+
+@pytest.mark.parametrize("name", ["SNAPSHOT", "DELSNAPSHOT", "CLONE"])
+@pytest.mark.parametrize(
+    "refusal, near_miss",
+    [
+        ("CT is locked (migrate)", "CT is locked (snapshot)"),
+        (BACKUP_LOCK, f"clone failed: {BACKUP_LOCK}"),
+        ("Configuration file 'a' does not exist", "snapshot 'a' does not exist"),
+        ("Configuration file 'a' does not exist", "failed: Configuration file 'a' does not exist"),
+    ],
+)
+def test_only_another_task_proves_a_refusal_despite_a_change(name, refusal, near_miss):
+    assert outcomes(step(COMMANDS[name], refusal)) == ALWAYS_NOTHING_DONE
+    assert outcomes(step(COMMANDS[name], near_miss))[1] == "incomplete"
+
+
+@pytest.mark.parametrize(
+    "harmless, near_miss",
+    [
+        ("vm 104 - unable to parse config", "vm-104-disk-0 - created"),
+        ("explicitly configured lxc.apparmor.profile", "explicitly removed lxc.apparmor"),
+        (STORAGE_NOTICE, "file /etc/pve/storage.cfg written"),
+        ("storage does not support format 'a'", "storage does not respond"),
+        ("WARNING: thin pools", "Logical volume created. WARNING: thin pools"),
+        ("/dev/sr0: open failed: No medium found", "/dev/rbd0"),
+        (NO_POOL, "zfs error: cannot destroy 'tank/a': no such pool"),
+        ("ipcc_send_rec[1] failed", "removed; ipcc_send_rec[1] failed"),
+        (COPYING, "creating a filesystem"),
+        ("create linked clone of mount point", "clone base-104-disk-0: created"),
+        (CLEANUP, CLEANUP.replace("\n", " failed")),
+        (LOCK_WAIT, "TASK OK"),
+    ],
+)
+def test_output_that_only_resembles_a_preamble_shows_work(harmless, near_miss):
+    assert outcomes(step(module.CLONE, OFFLINE, harmless)) == NOTHING_DONE_IF_UNCHANGED
+    assert outcomes(step(module.CLONE, OFFLINE, near_miss)) == ALWAYS_INCOMPLETE
+
+
 def test_a_container_that_has_only_stopped_has_changed():
     steps = [step(module.SNAPSHOT, "odd")]
     assert module.outcome_of(steps, container_104(), container_104(runs=False)) == "incomplete"
@@ -8548,27 +8721,39 @@ ADMINISTRATORS_FILES = [
     "var/log/autoscaleapi.log",
     "var/log/autoscaleapi_access.log.2.gz",
     "var/log/autoscaleapi_error.log-2024",
+]
+# Files of other programs, in each directory from which the installer removes something.
+NEIGHBOURS_FILES = [
+    "etc/lxc_autoscale_ml/lxc_autoscale_ml.yaml",
+    f"etc/lxc_autoscale_ml/{NAME}.yaml.flask",
+    "etc/cron.d/lxc_autoscale_ml",
+    "etc/logrotate.d/lxc_autoscale_ml",
+    "etc/systemd/system/lxc_autoscale_ml.service",
+    "etc/systemd/system/lxc_autoscale_ml.service.d/override.conf",
+    f"usr/local/bin/{NAME}/app.py",
+    f"var/lib/{NAME}_other/state",
+    "var/log/autoscaleapi_other.log",
     "var/log/other.log",
 ]
 
 
 def test_uninstall_stops_the_service_and_keeps_configuration_and_logs(installer):
     installer.succeed()
-    for path in ADMINISTRATORS_FILES:
+    for path in ADMINISTRATORS_FILES + NEIGHBOURS_FILES:
         installer.write(path, "")
     installer.succeed("--uninstall")
     assert f"disable --now --quiet {NAME}.service" in installer.systemctl_calls()
     assert not installer.service_is_running()
-    assert set(installer.files()) == {CONFIG_FILE, *ADMINISTRATORS_FILES}
+    assert set(installer.files()) == {CONFIG_FILE, *ADMINISTRATORS_FILES, *NEIGHBOURS_FILES}
 
 
 def test_purge_removes_configuration_and_logs_and_can_be_repeated(installer):
     installer.install_files()
-    for path in ADMINISTRATORS_FILES:
+    for path in ADMINISTRATORS_FILES + NEIGHBOURS_FILES:
         installer.write(path, "")
     for _ in range(2):
         installer.succeed("--purge")
-        assert set(installer.files()) == {"var/log/other.log"}
+        assert set(installer.files()) == set(NEIGHBOURS_FILES)
 
 
 def test_removal_mentions_a_change_that_is_still_running(installer):

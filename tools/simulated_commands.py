@@ -400,14 +400,6 @@ def pct_list(options):
         print(f"{container.vm_id:10} {status:10} {lock:12} {name:20}")
 
 
-def pct_status(options, vm_id):
-    print("status:", "running" if Container(vm_id).running else "stopped")
-
-
-def pct_config(options, vm_id):
-    print(format_config({"": without(Container(vm_id).config, "#")}), end="")
-
-
 def pct_set(options, vm_id):
     for name, low, high in (("cores", 1, 8192), ("memory", 16, 1 << 40)):
         value = int(options.get(name, low))
@@ -618,8 +610,6 @@ def pct_reboot(options, vm_id):
 
 PCT_COMMANDS = {
     "list": pct_list,
-    "status": pct_status,
-    "config": pct_config,
     "set": pct_set,
     "resize": pct_resize,
     "snapshot": pct_snapshot,

@@ -418,7 +418,7 @@ class Host:
             shlex.join(call.argv)
             for call in self.calls()
             if call.argv[0] in ("pct", "ha-manager")
-            and call.argv[1] not in ("list", "status", "config")
+            and call.argv[1] != "list"
             and node in (None, call.node)
         ]
 
