@@ -7314,6 +7314,10 @@ HEALTHY = {
     "last_backup_timestamp_seconds": "0+0",
     'mountpoint_usage_bytes{disk="mp0"}': "84+0",
     'mountpoint_available_bytes{disk="mp0"}': "16+0",
+    "disk_usage_bytes": "85+0",
+    "disk_size_bytes": "100+0",
+    "oom_kills_total": "3+0",
+    "pressure_memory_waiting_seconds_total": "0+29",
 }
 TROUBLES = {
     "healthy": ({}, None),
@@ -7322,6 +7326,11 @@ TROUBLES = {
     "busy": ({"cpu_seconds_total": "0+28"}, "LxcContainerAtCpuLimit"),
     "old": ({"oldest_snapshot_timestamp_seconds": f"-{31 * 86400}+0"}, "LxcSnapshotForgotten"),
     "full": ({'mountpoint_available_bytes{disk="mp0"}': "14+0"}, "LxcMountPointFull"),
+    "root": ({"disk_usage_bytes": "86+0"}, "LxcContainerDiskFull"),
+    "killed": ({"oom_kills_total": "0+1"}, "LxcContainerOutOfMemory"),
+    "stalled": ({"pressure_memory_waiting_seconds_total": "0+31"}, "LxcContainerWaitsForMemory"),
+    "locked": ({'locked{lock="backup"}': "1+0"}, "LxcContainerStaysLocked"),
+    "unsaved": ({"last_backup_timestamp_seconds": f"-{2 * 86400}+0"}, "LxcContainerWithoutBackup"),
 }
 
 
@@ -7337,17 +7346,30 @@ def test_the_readmes_alerts_name_the_containers_that_are_in_trouble(tmp_path):
             series += [
                 {
                     "series": f"lxc_autoscale_container_{metric}{{{labels}}}",
-                    "values": f"{values}x130",
+                    "values": f"{values}x430",
                 }
             ]
         if alert:
             firing.append({"labels": f'{{alertname="{alert}",name="{name}"}}', "value": 1})
+    for vm_id, name in (100, "healthy"), ("unknown", ""):
+        labels = f'instance="pve:5000",container_id="{vm_id}",reason="failed"'
+        series += [
+            {"series": f"lxc_autoscale_scaling_failures_total{{{labels}}}", "values": "0+1x430"}
+        ]
+        named = f',name="{name}"' if name else ""
+        firing.append({"labels": f'{{alertname="LxcScalingFails"{named}}}', "value": 1})
     query = 'group by (alertname, name) (ALERTS{alertstate="firing"})'
-    checks = [{"expr": query, "eval_time": "2h", "exp_samples": firing}]
+    checks = [{"expr": query, "eval_time": "7h", "exp_samples": firing}]
     test = {"interval": "1m", "input_series": series, "promql_expr_test": checks}
     (tmp_path / "test.yml").write_text(json.dumps({"rule_files": ["rules.yml"], "tests": [test]}))
     result = run(["promtool", "test", "rules", "test.yml"], cwd=tmp_path)
     assert result.returncode == 0, result.stdout + result.stderr
+
+
+def test_the_readme_explains_each_field_of_the_status():
+    rows = (HERE / "README.md").read_text().partition("| Field | Unit |")[2].partition("\n\n")[0]
+    cells = " ".join(re.findall(r"(?m)^\| ([^|]*)", rows))
+    assert sorted(re.findall(r"`(\w+)`", cells)) == sorted(STOPPED_STATUS)
 
 
 def test_routes_and_openapi_list_the_same_endpoints(api, openapi):
@@ -8424,6 +8446,45 @@ def test_the_readmes_examples_respond_as_printed(tmp_path):
         for command, printed in examples:
             actual = demo.shell(command.replace("127.0.0.1:5001", demo.address))
             assert normalize_output(actual) == normalize_output(printed), command
+
+
+def run_readme_retry(api, directory, options=""):
+    """Run the README's command for a safe retry, and return what it prints."""
+    blocks = re.findall(r"(?ms)^```sh\n(.*?)^```", (HERE / "README.md").read_text())
+    (command,) = [block.strip() for block in blocks if "--retry" in block]
+    command = command.replace("127.0.0.1:5001", f"127.0.0.1:{api.port}")
+    link_commands(directory, ["curl"])
+    environment = {"KEY": KEY, "PATH": str(directory)}
+    return run(
+        [shutil.which("sh"), "-c", f"{command} {options}"], env=environment, cwd=directory
+    ).stdout
+
+
+@needs("curl")
+def test_the_readmes_retry_gets_one_true_reply_after_a_crash(start, tmp_path):
+    old = start()
+    old.host.add(104)
+    with old.host.hold("clone", 104):
+        client = old.background(run_readme_retry, old, tmp_path)
+        old.host.wait_until_held("clone", 104)
+        restart(start, old, signal.SIGKILL)
+    assert client.result() == "500"
+    assert json.loads((tmp_path / "reply.json").read_text())["outcome"] == "unknown"
+    assert old.host.changes() == ["pct clone 104 100 --hostname web-03"]
+
+
+@needs("curl")
+def test_the_readmes_retry_can_be_run_again_after_it_has_printed_000(start, tmp_path):
+    old = start()
+    old.host.add(104)
+    for name in "first", "down", "again":
+        (tmp_path / name).mkdir()
+    assert run_readme_retry(old, tmp_path / "first") == "200"
+    old.stop()
+    assert run_readme_retry(old, tmp_path / "down", "--retry-max-time 1") == "000"
+    assert run_readme_retry(start(host=old.host), tmp_path / "again") == "200"
+    assert json.loads((tmp_path / "again/reply.json").read_text())["data"]["vm_id"] == 100
+    assert old.host.changes() == ["pct clone 104 100 --hostname web-03", "pct start 100"]
 
 
 def run_readme_script(api, directory, rounds):
