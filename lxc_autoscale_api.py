@@ -1119,7 +1119,9 @@ class Operation:
     process: str  # that carries it out; see `identify`
     pool: str = ""  # to which its API key was confined on arrival
     id: str = field(default_factory=lambda: os.urandom(8).hex())
-    serial: int = 0  # its place in the order of arrival, which holds also if the clock is set back
+    # Its places in the order of arrivals and of ends, which hold also if the clock is set back.
+    serial: int = 0
+    end_serial: int = 0
     requested: float = field(default_factory=time.time)
     began: float | None = None
     ended: float | None = None
@@ -1165,7 +1167,9 @@ class Operation:
 
 
 def admit(operation: Operation, pending: list[Operation]) -> ApiError | None:
-    """Return why a new operation is refused. Note its container: another may get the id later."""
+    """Return why a new operation is refused, and note what its ids stand for on its arrival."""
+    if operation.idempotency_hash:  # its own earlier attempt may be cancelled at any moment
+        pending = [each for each in pending if each.idempotency_hash != operation.idempotency_hash]
     operation.creators = [each for each in pending if each.clone_id == operation.vm_id]
     try:
         check_change(operation.route, operation.parameters)
@@ -1240,17 +1244,18 @@ def commands_in_the_way(operation: Operation, busy: list[Operation], limit: int)
 class OperationQueue:
     """Runs the operations of each container in order, and limits how many commands run at once.
 
-    An operation moves from `waiting` to `running`, and ends in one of the `histories`. Only
-    `schedule` begins or cancels it. Nothing here waits for a file under the lock.
+    An operation moves from `waiting` to `running`, and ends in a history. There are several, so
+    that no other traffic pushes an idempotency key out. Only `schedule` begins or cancels an
+    operation. Nothing here waits for a file under the lock.
     """
 
     def __init__(self) -> None:
         self.lock = threading.RLock()
         self.waiting: list[Operation] = []  # in order of arrival
         self.running: list[Operation] = []
-        # Each resource pool has a history for the results that an Idempotency-Key repeats, so that
-        # no other traffic pushes them out. All other results are in the history None.
-        self.histories: dict[str | None, deque[Operation]] = defaultdict(deque)
+        # Results that an Idempotency-Key repeats, by resource pool ("" for ordinary API keys).
+        self.keyed: dict[str, deque[Operation]] = defaultdict(deque)
+        self.others: deque[Operation] = deque()
         self.last_serial = 0
         self.is_stopping = False
         self.process = ""
@@ -1261,23 +1266,23 @@ class OperationQueue:
 
     def remembered(self) -> list[Operation]:
         with self.lock:
-            return [*chain(*self.histories.values()), *self.running, *self.waiting]
+            return [*chain(*self.keyed.values()), *self.others, *self.running, *self.waiting]
 
     def history_of(self, operation: Operation) -> deque[Operation]:
-        return self.histories[operation.pool if operation.holds_its_key else None]
+        return self.keyed[operation.pool] if operation.holds_its_key else self.others
 
     def start(self, recorded: list[Operation]) -> None:
         """Take over the operations of earlier processes, and begin to watch the time."""
         self.process = identify(os.getpid())
+        self.last_serial = max((max(each.serial, each.end_serial) for each in recorded), default=0)
         with self.lock:
-            for operation in sorted(recorded, key=BY_ARRIVAL):
-                self.last_serial = operation.serial
+            for operation in sorted(recorded, key=lambda each: (each.end_serial, each.ended or 0)):
                 place = self.history_of(operation) if operation.result else self.running
                 place.append(operation)
             for operation in list(self.running):
                 if is_alive(operation.process):
                     operation.began = operation.began or operation.requested
-                    operation.busy_since = time.monotonic()
+                    operation.busy_since = time.monotonic() - abs(time.time() - operation.began)
                     in_background(self.run, operation, wait_for_other_process)
                 else:
                     self.end(operation, wait_for_other_process(operation))
@@ -1321,6 +1326,7 @@ class OperationQueue:
         self.schedule()
         if new in self.waiting:
             log.info("change %s, %s by %s: queued", new.id, new, new.client)
+            records.create(new)  # if the disk hangs, this job does, and the next can be cancelled
             new.queued_line = records.save(new)
 
     def schedule(self) -> None:
@@ -1328,7 +1334,7 @@ class OperationQueue:
         with self.lock:
             now = time.monotonic()
             holders = {vm_id: each for each in self.running for vm_id in each.vm_ids}
-            busy = [each for each in self.running if each.busy_since]
+            busy = [each for each in self.running if each.busy_since is not None]
             limit = config.proxmox.max_commands or max(4, 2 * (os.cpu_count() or 1))
             for operation in list(self.waiting):
                 vm_ids = operation.vm_ids
@@ -1412,6 +1418,7 @@ class OperationQueue:
         with self.lock:
             (self.running if operation in self.running else self.waiting).remove(operation)
             operation.ended, operation.result, operation.creators = time.time(), result, []
+            operation.end_serial = self.last_serial = self.last_serial + 1
             records.save(operation)
             history = self.history_of(operation)
             history.append(operation)
@@ -1428,8 +1435,8 @@ class OperationQueue:
         deadline = math.inf  # the wait for its turn does not count
         message = "The client disconnected; the change goes on"
         while True:
-            if operation.began:
-                deadline = min(deadline, time.monotonic() + seconds)
+            if operation.began and deadline == math.inf:
+                deadline = time.monotonic() + seconds
             if operation.done.wait(POLL_SECONDS) or waiter():
                 break
             if time.monotonic() > deadline:
@@ -1503,6 +1510,7 @@ RECORDED: dict[str, type | tuple[type, ...]] = {
     "process": str,
     "pool": str,
     "serial": int,
+    "end_serial": int,
     "requested": (int, float),
     "began": (int, float, type(None)),
     "ended": (int, float, type(None)),
@@ -1518,7 +1526,7 @@ def format_record(operation: Operation) -> JSON:
 def parse_record(line: str) -> Operation | None:
     """Return None if a line is damaged."""
     try:
-        record = {"pool": "", "serial": 0, **json.loads(line)}  # these were added later
+        record = {"pool": "", "serial": 0, "end_serial": 0, **json.loads(line)}  # added later
         if not all(isinstance(record[name], kind) for name, kind in RECORDED.items()):
             return None
         route = ENDPOINTS[record["endpoint"]]
@@ -1554,15 +1562,18 @@ class Records:
         except OSError as error:
             log.error("%s cannot be read: %s", directory, error.strerror)
             return []
-        found = (self.read(f"{directory}/{name}") for name in names if name.endswith(".jsonl"))
-        return [operation for operation in found if operation]
+        paths = [f"{directory}/{name}" for name in names if name.endswith(".jsonl")]
+        for path in paths:
+            with suppress(OSError):
+                if not os.path.getsize(path):  # the disk was full
+                    os.unlink(path)
+        return [operation for operation in map(self.read, paths) if operation]
 
     def read(self, path: str) -> Operation | None:
         """Return the last state in a record."""
         with suppress(OSError):
             lines = [line for line in (read_text(path) or "").split("\n") if line]
-            if not lines:  # the disk was full, or the previous process has just deleted it
-                self.submit(delete_file, path, False)
+            if not lines:  # it has just been deleted
                 return None
             for torn_lines, line in enumerate(reversed(lines)):
                 operation = parse_record(line)
@@ -1572,6 +1583,9 @@ class Records:
                     return operation
         log.error("the record %s is damaged or unreadable; it is skipped and kept", path)
         return None
+
+    def create(self, operation: Operation) -> None:
+        self.submit(lambda path: open(path, "ab").close(), self.path(operation))
 
     def save(self, operation: Operation, sync: bool = False) -> Future[bool]:
         line = redact(json.dumps(format_record(operation)))
@@ -1600,12 +1614,18 @@ class Records:
         return self.writer.submit(job, time.monotonic())
 
     def wait(self, job: Future[bool], seconds: float) -> bool:
-        """Return whether a job works in time. The time counts from when the disk began to hang."""
+        """Return whether a job works in time, and otherwise cancel it.
+
+        The time by which the writer is behind counts, so a hang is waited for only once.
+        """
         now = time.monotonic()
+        deadline = min(now, self.behind_since) + seconds
         try:
-            return job.result(max(0, min(now, self.behind_since) + seconds - now))
+            return job.result(max(0, deadline - now))
         except FutureTimeout:
-            log.error("%s cannot be written within %s s", self.directory, seconds)
+            job.cancel()
+            if deadline > now:
+                log.error("%s cannot be written within %s s", self.directory, seconds)
             return False
 
 
@@ -1639,8 +1659,9 @@ records = Records()
 
 def record_begun(operation: Operation) -> None:
     """Record that the first command is about to start. Raise 503 if a crash could hide that."""
-    # If the line "queued" is not written yet, it never will be.
-    says_queued = operation.queued_line is not None and not operation.queued_line.cancel()
+    if operation.queued_line:
+        operation.queued_line.cancel()  # this has no effect once it is being written
+    says_queued = operation.queued_line and not operation.queued_line.cancelled()
     job = records.save(operation, sync=True)
     unwritable = f"The change was not begun, because {records.directory} cannot be written"
     if operation.idempotency_hash:  # without the record, a retry would do it again

@@ -4371,14 +4371,18 @@ def test_only_the_newest_operations_are_remembered(start):
         assert [row["parameters"]["cores"] for row in operations(api)] == remembered
 
 
-def test_operations_are_forgotten_in_the_order_of_their_end(start):
+@table("restarts", {"in one process": False, "across a restart": True})
+def test_operations_are_forgotten_in_the_order_of_their_end(start, restarts):
     api = start(constants={"MAX_OPERATIONS": 2})
     api.host.add_many([104, 105])
     with api.host.hold("resize", 104):
         slow = api.background(change, api, "resize", headers=ONCE)
         api.host.wait_until_held("resize", 104)
         assert keyed_changes(api, "abc", 105) == [200] * 3
-    assert [slow.result().status] == keyed_changes(api, "d", 105) == [200]
+    assert slow.result().status == 200
+    if restarts:
+        api = restart(start, api, constants={"MAX_OPERATIONS": 2})
+    assert keyed_changes(api, "d", 105) == [200]
     assert_success(change(api, "resize", headers=ONCE), GROWN)
     assert api.host.changes().count("pct resize 104 rootfs +5G") == 1
     remembered = {f"{row['id']}.jsonl" for row in get_data(api, "/operations")}
@@ -4843,6 +4847,19 @@ def test_the_next_daemon_waits_for_a_change_that_the_old_one_is_finishing(start)
     assert old.process.wait(60) == 0
 
 
+def test_a_command_that_was_slow_before_a_restart_is_still_slow(start):
+    old = start()
+    old.host.add_many([104, 105])
+    with old.host.hold("snapshot", 104):
+        assert change(old, "snapshot", headers=ASYNC).status == 202
+        old.host.wait_until_held("snapshot", 104)
+        (path,) = old.host.records.iterdir()
+        record = json.loads(path.read_text().splitlines()[-1])
+        write_file(path, json.dumps({**record, "began": record["began"] - 600}))
+        options = {"proxmox": {"max_commands": 1}, "constants": {"SLOW_SECONDS": 600}}
+        assert change(restart(start, old, **options), "set", 105).status == 200
+
+
 def test_an_old_daemon_stays_only_for_its_own_changes_and_clients(start):
     first = start()
     first.host.add(104)
@@ -5034,7 +5051,7 @@ def test_a_record_is_written_with_the_released_fields(pools):
     assert change(pools, "clone", key=WEB_KEY, headers=ONCE).status == 200
     (path,) = pools.host.records.iterdir()
     written, released = json.loads(path.read_text().splitlines()[-1]), json.loads(DONE_LINE)
-    assert written.keys() == {*released, "pool", "serial"}
+    assert written.keys() == {*released, "pool", "serial", "end_serial"}
     assert (written["pool"], written["result"].keys()) == ("web", released["result"].keys())
     assert all(type(written[name]) is type(value) for name, value in released.items())
 
@@ -5118,10 +5135,33 @@ def test_a_keyed_change_whose_record_hangs_is_refused_and_does_not_begin_late(st
     assert api.host.changes()[1:] == ["pct resize 104 rootfs +5G"]
 
 
+def test_a_stop_that_is_queued_as_the_disk_begins_to_hang_goes_on(start):
+    """Each file that the daemon opens in its state directory hangs while a flag exists."""
+    code = """if True:
+        import os, runpy, sys, time
+        def hang(event, arguments):
+            if event == "open" and str(arguments[0]).endswith(".jsonl"):
+                while os.path.exists(os.environ["STATE_DIRECTORY"] + "/hangs"):
+                    time.sleep(0.01)
+        sys.addaudithook(hang)
+        del sys.argv[0]
+        runpy.run_path(sys.argv[0], run_name="__main__")
+    """
+    api = start(command=[sys.executable, "-ISc", code, MODULE])
+    api.host.add(104, running=True)
+    with api.host.hold("snapshot", 104):
+        assert change(api, "snapshot", headers=ASYNC).status == 202
+        api.host.wait_until_held("snapshot", 104)
+        (api.host.records / "hangs").touch()
+        stop = queue_change(api, "stop")
+    assert_success(stop.result(), "Stopped VM 104")
+
+
 def test_a_hang_is_waited_for_once():
     records = module.Records()
     records.behind_since = time.monotonic() - 600
-    assert records.wait(concurrent.futures.Future(), 600) is False
+    job = concurrent.futures.Future()
+    assert (records.wait(job, 600), job.cancelled()) == (False, True)
 
 
 def test_a_keyed_change_whose_record_lands_after_a_restart_is_not_done_twice(start):
