@@ -453,7 +453,10 @@ def describe_limits(conf: Section) -> dict[str, object]:
         "memory": f"{conf.memory // MIB} MB",
         "swap": f"{conf.swap // MIB} MB",
         "protection": int(conf.flag("protection")),
-        **{name: f"{in_unit(disk.size, GIB)} GB" for name, disk in conf.disks.items() if disk.size},
+        **{
+            name: f"{in_unit(disk.size, GIB)} GB" if disk.size else "unlimited"
+            for name, disk in conf.disks.items()
+        },
     }
 
 
@@ -736,12 +739,15 @@ def delete_clone(change: Change, vm_id: int) -> None:
 def root_disk_refusals(ct: Container) -> str:
     """Return the errors that can only be about the root disk, which pct destroys first."""
     volume = ct.conf.disks["rootfs"].volume if "rootfs" in ct.conf.disks else ""
-    storage, _, name = map(re.escape, volume.partition(":"))
-    in_use = f"^base volume '{name}' is still in use by linked clones$"
-    if re.search(r"(?m)^(mp|unused)\d", ct.text):
-        return in_use  # a storage may also go away between two volumes
-    away = f"activate storage '{storage}'|^storage '{storage}' is not online$"
-    return any_of(in_use, away, CEPH_AWAY)
+    storage, _, name = volume.partition(":")
+    refusals = [f"^base volume '{re.escape(name)}' is still in use by linked clones$"]
+    # A storage may also go away between two volumes. Ceph's errors do not name the storage.
+    others = " ".join(re.findall(r"(?m)^(?:mp|unused)\d+:(.*)", ct.text))
+    if f"{storage}:" not in others:
+        refusals.append(f"^(?=.*storage[ '-]+{re.escape(storage)}').*({STORAGE_AWAY})")
+    if ":" not in others:
+        refusals.append(CEPH_AWAY)
+    return any_of(*refusals)
 
 
 @Endpoint("POST", "/power/start", "Started VM {vm_id}")
@@ -1096,7 +1102,10 @@ class Change:
             with suppress(ApiError):
                 if vm_id != self.vm_id and not ct.text and (pool := pools_to_show().get(vm_id)):
                     deletions.append(f"pveum pool modify {pool} --vms {vm_id} --delete 1")
-        sentences = [step.command.aftermath for step in self.steps if step.error is not None]
+        failed = [step.command for step in self.steps if step.error is not None]
+        if now and not unlocks:  # only a deletion works on volumes without leaving its lock
+            failed = [command for command in failed if command.name == DESTROY.name]
+        sentences = [command.aftermath for command in failed]
         if commands := dict.fromkeys([*unlocks, *deletions, *self.repairs]):
             where = f"If no task of VM {self.vm_id} is running, run on node '{self.node.name}'"
             sentences.append(f"{where}: {'; '.join(commands)}")
@@ -1738,7 +1747,12 @@ CONFLICT = any_of(
 )
 EARLY_CHECK = any_of(NOT_FOUND, INVALID, NO_QUORUM, CONFLICT)
 # A storage's refusals, before it creates or grows a volume.
-CEPH_AWAY = r"rbd (snapshot '[^']*' )?error: rbd: couldn't connect to the cluster!$"
+NO_MONITOR = r"\S+ \w+ +0 monclient\(hunting\): authenticate timed out after \d+$"
+CEPH_AWAY = any_of(
+    r"rbd (snapshot '[^']*' )?error: rbd: couldn't connect to the cluster!$",
+    r"rbd error: rbd: listing images failed: \(110\)",
+    rf"rbd snapshot '[^']*' error: {NO_MONITOR}",
+)
 STORAGE_AWAY = any_of(
     r"storage '[^']*' is not online$|connection check for storage",
     r"(unable to|could not) activate storage '",
@@ -1774,6 +1788,7 @@ PREAMBLE = any_of(
     r"file \S*storage\.cfg line |storage does not support (content type|format) '",
     r"WARNING: |.*No medium found",  # from LVM
     r"zfs error: cannot open '[^']*': no such pool$",  # Proxmox then tries to import it
+    NO_MONITOR,
     r"ipcc_send_rec|creating a clone of |create (full|linked) clone of ",
 )
 # This is as harmless if the snapshot's storage was away. A cleanup that fails prints more.
@@ -1809,7 +1824,8 @@ SNAPSHOT = Command(
     OTHER_TASK,
     ALWAYS,
     locks=("snapshot", "snapshot-delete"),
-    aftermath="If an incomplete snapshot remains, delete it with pct's option --force 1.",
+    aftermath="An incomplete snapshot may remain. Fix the cause before you delete it; if the"
+    " storage does not have it, use pct's option --force 1.",
 )
 DELSNAPSHOT = Command(
     "pct delsnapshot",
@@ -2157,13 +2173,16 @@ def fetch_is_starting(ct: Container) -> bool:
     """Return whether a container counts as running for pct, but its init does not run yet."""
     if not ct.runs:
         return False
-    if not ct.has_processes:  # its disks are being mounted, unless cgroup_dir is wrong
-        return os.path.isdir(f"{config.proxmox.cgroup_dir}/lxc")
+    if not ct.has_processes:  # its disks are being mounted, unless cgroup_dir has no cgroups
+        root = config.proxmox.cgroup_dir
+        return os.path.exists(f"{root}/cgroup.controllers") or os.path.exists(f"{root}/lxc")
     (pids,) = fetch_files(ct.node, [f"{cgroup(ct.vm_id)}/ns/cgroup.procs"])
     paths = [f"/proc/{pid}/status" for pid in (pids or "").split()[:100]]
-    # The processes are counted again, because the start may have failed since the first look.
-    *statuses, count, count_v1 = fetch_files(ct.node, [*paths, *pid_count_files(ct.vm_id)])
-    return LXC_START in map(name_if_pid_1, statuses) or not pid_count([count, count_v1])
+    paths += [f"{cgroup(ct.vm_id)}/cgroup.events", *pid_count_files(ct.vm_id)]
+    *statuses, events, count, count_v1 = fetch_files(ct.node, paths)
+    # The start may have failed meanwhile. Its zombie is still counted, but populates no cgroup.
+    is_ending = "populated 0" in (events or "") or not pid_count([count, count_v1])
+    return is_ending or LXC_START in map(name_if_pid_1, statuses)
 
 
 class ThinSpace(NamedTuple):

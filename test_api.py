@@ -701,9 +701,21 @@ def test_a_start_waits_for_another_that_is_still_mounting_the_disks(start, works
     assert api.host.changes()[1:] == commands
 
 
+def test_the_zombie_of_a_failed_start_is_no_running_container(start):
+    api = start(**ONE_COMMAND)
+    api.host.add(104, running=True)
+    write_file(api.host.cgroup(104) / "cgroup.events", "populated 0\nfrozen 0\n")
+    request = api.background(change, api, "start")
+    wait_until_it_only_waits(api)
+    api.host.set_running(104, False)
+    assert_success(request.result(), "Started VM 104")
+
+
 def test_a_start_does_not_wait_for_another_for_ever(start):
     api = start(proxmox={"long_change_timeout_seconds": 1})
     api.host.add(104)
+    (api.host.directory / "cgroup/lxc").rmdir()  # no container has started since the boot
+    (api.host.directory / "cgroup/cgroup.controllers").touch()
     set_command_socket(api.host.directory, 104, True)
     assert change(api, "start", headers=ASYNC).status == 202
     (row,) = wait_for_states(api, ["failed"])
@@ -1157,6 +1169,13 @@ def test_a_rollback_warns_of_a_disk_that_it_shrinks(api):
     api.host.add(104, snapshots=["old"], mp0="tank:data,mp=/srv,size=3G")
     assert change(api, "resize", disk="mp0").status == 200
     warnings = [Mentions("mp0", "from 8 GB to 3 GB")]
+    assert_success(change(api, "rollback"), ROLLED_BACK, {"warnings": warnings})
+
+
+def test_a_rollback_warns_of_a_disk_that_loses_its_unlimited_size(api):
+    api.host.add(104, rootfs="tank:a,size=0T", cores=None, memory=None, swap=None)
+    api.host.append_to_config(104, "", "[old]", "rootfs: tank:a,size=3G")
+    warnings = [Mentions("rootfs", "from unlimited to 3 GB")]
     assert_success(change(api, "rollback"), ROLLED_BACK, {"warnings": warnings})
 
 
@@ -3517,6 +3536,8 @@ NO_ZFS = (
     "could not activate storage 'tank', zfs error: cannot import 'tank': no such pool available"
 )
 NO_CEPH = "rbd error: rbd: couldn't connect to the cluster!"
+NO_IMAGES = "rbd error: rbd: listing images failed: (110) Connection timed out"
+NO_MONITOR = "2026-01-01T10:00:00.9 7f9a  0 monclient(hunting): authenticate timed out after 300"
 COPYING = "creating a clone of container 104 with ID 105\ncreate full clone of mountpoint rootfs\n"
 
 
@@ -3533,6 +3554,12 @@ COPYING = "creating a clone of container 104 with ID 105\ncreate full clone of m
         "Ceph, resize": ("resize", "", NO_CEPH),
         "Ceph, clone": ("clone", COPYING, f"clone failed: {NO_CEPH}"),
         "Ceph, snapshot": ("snapshot", CLEANUP, NO_CEPH.replace("error", "snapshot 'a' error")),
+        "Ceph, clone to it": ("clone", COPYING, f"clone failed: {NO_IMAGES}"),
+        "Ceph, snapshot after a wait": (
+            "snapshot",
+            f"{NO_MONITOR}\n{CLEANUP}",
+            f"rbd snapshot 'a' error: {NO_MONITOR}",
+        ),
         "Ceph, destroy": ("destroy", "", NO_CEPH),
     },
 )
@@ -3560,6 +3587,8 @@ LINKED_CLONES = "base volume 'basevol-104-disk-{}' is still in use by linked clo
         "clones of the root disk": (DATA_DISK, LINKED_CLONES.format(0), 409, "nothing_done"),
         "clones of a data disk": (DATA_DISK, LINKED_CLONES.format(1), 409, "incomplete"),
         "the storage of two volumes is away": (DATA_DISK, NO_ZFS, 500, "incomplete"),
+        "only the root disk is there": ({"mp0": "a:b,mp=/srv"}, NO_ZFS, 503, "nothing_done"),
+        "a bind mount is no volume": ({"mp0": "/srv,mp=/srv"}, NO_CEPH, 503, "nothing_done"),
         "one of them is unused": ({"unused0": "tank:old"}, NO_CEPH, 500, "incomplete"),
         "another storage is away": ({}, OFFLINE, 500, "incomplete"),
     },
@@ -3699,13 +3728,12 @@ def test_a_rollback_that_fails_midway_says_why_and_how_the_container_runs_again(
         "rollback of a stopped container": (
             "rollback", False, {"lock": "rollback"}, ["rolled back", "cause"], ["pct unlock 104"]
         ),
-        "rollback that could not stop it": ("rollback", True, {}, [], []),
         "deletion": ("destroy", True, STOPS, ["volumes may be destroyed", "cause"], []),
         "deletion of a snapshot": (
             "delsnapshot", True, {"lock": "snapshot-delete"}, ["cause", "--force 1"],
             ["pct unlock 104"],
         ),
-        "snapshot": ("snapshot", True, {"lock": "snapshot"}, ["--force 1"], ["pct unlock 104"]),
+        "snapshot": ("snapshot", True, {"lock": "snapshot"}, ["cause"], ["pct unlock 104"]),
     },
 )  # fmt: skip
 def test_advice_tells_what_may_be_left_and_never_just_to_repeat(
@@ -3714,6 +3742,12 @@ def test_advice_tells_what_may_be_left_and_never_just_to_repeat(
     details = fail_change(kind, running, IN_USE, fault).body["details"]
     assert details.splitlines()[-1] == Mentions(*facts)
     assert re.findall("run on node 'proxmox': (.*)", details) == commands
+
+
+@table("fault, is_advised", {"it was not stopped": ({}, False), "its start failed": (STOPS, True)})
+def test_a_rollback_that_leaves_no_lock_has_not_mixed_the_volumes(fail_change, fault, is_advised):
+    details = fail_change("rollback", True, IN_USE, fault).body["details"]
+    assert ("volumes" in details, details.endswith(": pct start 104")) == (False, is_advised)
 
 
 @table("stays, is_advised", {"pct has removed it": (False, True), "it exists": (True, False)})
@@ -8186,6 +8220,8 @@ NEAR_MISSES = {
         ("unable to activate storage 'a'", "unable to deactivate storage 'a'"),
         ("cfs-lock 'storage-a' error: got lock request timeout", "cfs-lock 'storage-a' error: b"),
         (NO_CEPH, NO_CEPH.replace("error", "resize 'a' error")),
+        (NO_IMAGES, "rbd error: rbd: removing images failed: (110)"),
+        (f"rbd snapshot 'a' error: {NO_MONITOR}", f"rbd snap rm error: {NO_MONITOR}"),
         (STORAGE_LOCK, "can't lock file '/var/lock/other' - got timeout"),
         ("storage 'a' is disabled", "storage 'a' is full"),
         ("no such logical volume pve/a", "no such file or directory"),
@@ -8252,6 +8288,7 @@ def test_only_another_task_proves_a_refusal_despite_a_change(name, refusal, near
         (COPYING, "creating a filesystem"),
         ("create linked clone of mount point", "clone base-104-disk-0: created"),
         (CLEANUP, CLEANUP.replace("\n", " failed")),
+        (NO_MONITOR, f"rbd snap rm error: {NO_MONITOR}"),
         (LOCK_WAIT, "TASK OK"),
     ],
 )

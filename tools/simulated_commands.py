@@ -32,6 +32,7 @@ CGROUP_FILES = {
         "254:1 rbytes=48576 wbytes=97152 rios=1 wios=2 dbytes=0 dios=0\n"
     ),
     "pids.current": "12\n",
+    "cgroup.events": "populated 1\nfrozen 0\n",
     "cpu.pressure": "some avg10=2.38 avg60=0.41 avg300=0.17 total=5745982\n",
     "memory.pressure": (
         "some avg10=1.17 avg60=0.32 avg300=0.08 total=1250000\n"
