@@ -1416,6 +1416,7 @@ class OperationQueue:
             for vm_id in candidates:
                 if vm_id not in users:
                     operation.clone_id = vm_id
+                    records.save(operation)
                     return
                 if users[vm_id].route.call is delete_clone:
                     delay = f"it can be reused after {ID_REUSE_SECONDS} s"
@@ -1470,8 +1471,7 @@ class OperationQueue:
     def wait_until_idle(self) -> None:
         """Wait for this process's own changes and clients, however long they take."""
         for _ in attempts(math.inf, TICK_SECONDS):
-            running = self.unfinished()
-            if not any(each.process == self.process or each.waiters for each in running):
+            if not any(each.process == self.process or each.waiters for each in self.unfinished()):
                 break
         records.flush()
 
