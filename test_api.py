@@ -336,6 +336,12 @@ def count_threads(api):
     return len(os.listdir(f"/proc/{api.process.pid}/task"))
 
 
+def released_after(code):
+    """Return a command that runs some Python, and then the released file in the same process."""
+    main = "import runpy, sys; del sys.argv[0]; runpy.run_path(sys.argv[0], run_name='__main__')"
+    return [sys.executable, "-ISc", f"{code}\n{main}", MODULE]
+
+
 def fingerprint(key):
     return hashlib.sha256(key.encode()).hexdigest()[:8]
 
@@ -1827,6 +1833,15 @@ def test_without_an_answer_from_zfs_the_report_counts(api, is_installed):
     for free_gb, fits in (5, False), (6, True):
         api.host.report_storage("local-zfs", 100 * GIB, (100 - free_gb) * GIB)
         assert_fits(api, fits)
+
+
+@table("source, target", {"the source's": ("gone", "ceph"), "the target": ("ceph", "gone")})
+def test_a_storage_that_is_not_configured_is_left_to_pct(api, source, target):
+    api.host.add(104, rootfs=f"{source}:vm-104-disk-0,size=8G")
+    stderr = "storage 'gone' does not exist"
+    api.host.inject("clone", 104, stderr=stderr + "\n")
+    response = change(api, "clone", storage=target)
+    assert_error(response, 409, "nothing_done", error=stderr, details=stderr)
 
 
 def test_only_a_thin_pool_is_checked_after_a_clone(api):
@@ -3795,9 +3810,7 @@ def test_an_exception_in_a_connection_reaches_the_error_log(start, function):
 
 
 def test_commands_run_with_a_python_that_lacks_memfd_create(start):
-    code = "import os, runpy, sys; vars(os).pop('memfd_create', 0); del sys.argv[0]; "
-    code += "runpy.run_path(sys.argv[0], run_name='__main__')"
-    api = start(command=[sys.executable, "-ISc", code, MODULE])
+    api = start(command=released_after("import os; vars(os).pop('memfd_create', None)"))
     api.host.add(104, lock="backup")
     assert_error(change(api, "set"), 409, "nothing_done", error=BACKUP_LOCK, details=BACKUP_LOCK)
 
@@ -4183,13 +4196,14 @@ def test_a_change_of_a_clone_waits_until_the_clone_is_finished(start):
     assert_success(resize.result(), "Storage increased by 5 GB for VM 105")
 
 
-def test_a_change_may_be_queued_before_its_container_is_cloned(start):
+@table("headers", {"without a key": {}, "with a key": ONCE})
+def test_a_change_may_be_queued_before_its_container_is_cloned(start, headers):
     api = start()
     api.host.add(104)
     with api.host.hold("set", 104):
         assert change(api, "set", headers=ASYNC).status == 202
         assert change(api, "clone", headers=ASYNC).status == 202
-        deletion = api.background(change, api, "destroy", 105)
+        deletion = api.background(change, api, "destroy", 105, headers=headers)
         wait_for_states(api, ["waiting", "waiting"], 105)
     assert_success(deletion.result(), "Deleted VM 105")
     assert api.host.changes()[1:] == [
@@ -5122,7 +5136,9 @@ def test_only_changes_without_a_key_go_on_if_the_state_directory_cannot_be_writt
     error = Mentions(api.host.records)
     assert_error(change(api, "resize", headers=ONCE), 503, "nothing_done", error=error)
     assert api.host.changes() == ["pct set 104 --cores 1"] * 2
-    wait_until(lambda: api.log("error_log") == Mentions(api.host.records, "cannot be written"))
+    wait_until(
+        lambda: api.log("error_log") == Mentions(api.host.records, ".jsonl cannot be written")
+    )
     api.host.records.unlink()
     api.host.records.mkdir()
     assert_success(change(api, "resize", headers=ONCE), GROWN)
@@ -5169,19 +5185,48 @@ def test_a_keyed_change_whose_record_hangs_is_refused_and_does_not_begin_late(st
     assert api.host.changes()[1:] == ["pct resize 104 rootfs +5G"]
 
 
+# Opening a record hangs while the file `hangs` is in the directory, and a sync while `slow` is.
+BAD_DISK = """
+import os, sys, time
+def hang_while(name):
+    while os.path.exists(f"{os.environ['STATE_DIRECTORY']}/{name}"):
+        time.sleep(0.01)
+def before(event, arguments):
+    if event == "open" and str(arguments[0]).endswith(".jsonl"):
+        hang_while("hangs")
+sys.addaudithook(before)
+os.fsync = lambda fd: hang_while("slow")
+"""
+
+
+def test_a_keyed_change_waits_until_its_record_is_synced(start):
+    api = start(command=released_after(BAD_DISK))
+    api.host.add(104)
+    (api.host.records / "slow").touch()
+    request = api.background(change, api, "resize", headers=ONCE)
+    wait_for_states(api, ["running"])
+    time.sleep(1)  # for a daemon that does not wait to run pct
+    assert api.host.changes() == []
+    (api.host.records / "slow").unlink()
+    assert_success(request.result(), GROWN)
+
+
+def test_a_daemon_that_stops_waits_for_the_record_of_its_last_result(start):
+    old = start(command=released_after(BAD_DISK))
+    old.host.add(104)
+    with old.host.hold("set", 104):
+        assert change(old, "set", headers=ASYNC).status == 202
+        old.host.wait_until_held("set", 104)
+        new = restart(start, old)
+        (old.host.records / "hangs").touch()
+    old.wait_for_log(": done, ")
+    time.sleep(1)  # for a daemon that does not wait to exit
+    (old.host.records / "hangs").unlink()
+    wait_for_states(new, ["done"])
+
+
 def test_a_stop_that_is_queued_as_the_disk_begins_to_hang_goes_on(start):
-    """Each file that the daemon opens in its state directory hangs while a flag exists."""
-    code = """if True:
-        import os, runpy, sys, time
-        def hang(event, arguments):
-            if event == "open" and str(arguments[0]).endswith(".jsonl"):
-                while os.path.exists(os.environ["STATE_DIRECTORY"] + "/hangs"):
-                    time.sleep(0.01)
-        sys.addaudithook(hang)
-        del sys.argv[0]
-        runpy.run_path(sys.argv[0], run_name="__main__")
-    """
-    api = start(command=[sys.executable, "-ISc", code, MODULE])
+    api = start(command=released_after(BAD_DISK))
     api.host.add(104, running=True)
     with api.host.hold("snapshot", 104):
         assert change(api, "snapshot", headers=ASYNC).status == 202
