@@ -217,14 +217,16 @@ def check_change(route: Endpoint, parameters: JSON) -> None:
     """
     rules = config.containers
     for name in "vm_id", "new_vm_id":
-        vm_id = parameters.get(name)
+        if name not in parameters:
+            continue
+        vm_id = parameters[name]
         if vm_id in rules.protected:
             raise ApiError(403, f"VM {vm_id} is protected (containers.protected)")
+        if vm_id in rules.clone_only and route.call is clone and name == "vm_id":
+            continue  # it is only the source of a clone
         if vm_id in rules.clone_only:
-            is_source = route.call is clone and name == "vm_id"
-            if not is_source:
-                raise ApiError(403, f"VM {vm_id} may only be cloned (containers.clone_only)")
-        elif vm_id and rules.allowed and vm_id not in rules.allowed:
+            raise ApiError(403, f"VM {vm_id} may only be cloned (containers.clone_only)")
+        if rules.allowed and vm_id not in rules.allowed:
             raise ApiError(403, f"VM {vm_id} may not be changed: it is not in containers.allowed")
     for name, limit, setting in (
         ("cores", rules.max_cores, "max_cores"),
@@ -243,7 +245,7 @@ Resource = Literal["cpu", "ram", "storage"]
 
 @dataclass
 class Endpoint:
-    """Decorates the function for a path, whose parameters and docstring become the API's."""
+    """Registers a function for a path. The function's parameters are those of the request."""
 
     method: Literal["GET", "POST", "DELETE"]
     path: str
@@ -434,7 +436,8 @@ def roll_back(change: Change, vm_id: int, snapshot_name: str) -> None:
             step = change.pct(ROLLBACK_AND_START, snapshot_name, start=True)
             wait_until(change, vm_id, True, step)
         except ApiError:
-            if any(not now.runs for now in change.fetch_remains().values()):
+            now = change.fetch_remains().get(vm_id)
+            if now and not now.runs:
                 change.repairs.append(f"pct start {vm_id}")
             raise
     else:
@@ -448,16 +451,15 @@ def roll_back(change: Change, vm_id: int, snapshot_name: str) -> None:
 
 def describe_limits(conf: Section) -> dict[str, object]:
     """Return the settings that nobody expects a rollback to change."""
-    return {
+    limits: dict[str, object] = {
         "cores": conf.cores or "unlimited",
         "memory": f"{conf.memory // MIB} MB",
         "swap": f"{conf.swap // MIB} MB",
         "protection": int(conf.flag("protection")),
-        **{
-            name: f"{in_unit(disk.size, GIB)} GB" if disk.size else "unlimited"
-            for name, disk in conf.disks.items()
-        },
     }
+    for name, disk in conf.disks.items():
+        limits[name] = f"{in_unit(disk.size, GIB)} GB" if disk.size else "unlimited"
+    return limits
 
 
 @Endpoint(
@@ -588,8 +590,9 @@ def fetch_copy_size(ct: Container, disk: str, source: Storage, target: Storage) 
         reported = report.usage.disk_used or 0
     if source.kind == "zfspool":
         dataset = f"{source.options.get('pool')}/{volume.rpartition('/')[2]}"
-        size = "referenced" if target.kind == "zfspool" else "logicalreferenced"  # uncompressed
-        return fetch_zfs_size(ct.node, dataset, size) or reported
+        stays_compressed = target.kind == "zfspool"
+        zfs_property = "referenced" if stays_compressed else "logicalreferenced"
+        return fetch_zfs_size(ct.node, dataset, zfs_property) or reported
     if source.kind == "lvmthin" and not reported:  # lvs also counts deleted data
         space = fetch_thin_space(ct.node, source, volume)
         return space.used if space else 0
@@ -744,8 +747,9 @@ def root_disk_refusals(ct: Container) -> str:
     # A storage may also go away between two volumes. Ceph's errors do not name the storage.
     others = " ".join(re.findall(r"(?m)^(?:mp|unused)\d+:(.*)", ct.text))
     if f"{storage}:" not in others:
-        refusals.append(f"^(?=.*storage[ '-]+{re.escape(storage)}').*({STORAGE_AWAY})")
-    if ":" not in others:
+        names_it = f"(?=.*storage[ '-]+{re.escape(storage)}')"  # storage 'NAME' or 'storage-NAME'
+        refusals.append(f"^{names_it}.*({STORAGE_AWAY})")
+    if ":" not in others:  # it has no other volume, at most bind mounts
         refusals.append(CEPH_AWAY)
     return any_of(*refusals)
 
@@ -816,7 +820,7 @@ def is_settled(change: Change, vm_id: int, runs: bool) -> bool:
 
 
 def wait_out_start(change: Change, vm_id: int) -> Container:
-    """Return a container when no start is under way, so that it runs its init or is stopped."""
+    """Wait until a start that is under way has worked or failed, and return the container."""
     seconds = config.proxmox.long_change_timeout_seconds
     for _ in attempts(seconds, POLL_SECONDS):
         ct = change.fetch_now(vm_id)
@@ -850,9 +854,10 @@ def settle_through_ha(
     for _ in attempts(HA_SECONDS + timeout, POLL_SECONDS):
         ha = change.read(ha_state, vm_id)  # None if HA has let go of the container
         ct = change.fetch_now(vm_id)
-        is_there = ct.has_processes if runs else not ct.runs
+        is_reached = ct.has_processes if runs else not ct.runs
+        is_at_rest = not ha or ha.rests_in(goal)
         # After a crash, HA seems to be at rest while it tries to start the container again.
-        if is_there and (not ha or ha.rests_in(goal)) and not change.read(fetch_is_starting, ct):
+        if is_reached and is_at_rest and not change.read(fetch_is_starting, ct):
             return is_requested
         if ha and ha.state == "error":
             change.repairs.clear()  # HA accepts only the command that the error names
@@ -1041,7 +1046,7 @@ class Change:
     def fetch_now(self, vm_id: int) -> Container:
         """Return one of its containers as it is now."""
         ct = self.read(lambda: fetch_container(self.locate(vm_id), vm_id))
-        if not self.has_begun:  # what others do before the first command is not its work
+        if not self.has_begun:  # what others have changed until now is not this change's doing
             self.before[vm_id] = ct
         return ct
 
@@ -1098,7 +1103,7 @@ class Change:
             for name in ct.snapshots().keys() - self.before[vm_id].snapshots().keys():
                 if name.startswith(TEMPORARY_SNAPSHOT):
                     deletions.append(f"pct delsnapshot {vm_id} {name}")
-            # pct removes a failed clone, but not from its pool. The next such id would be in it.
+            # pct leaves a failed clone's id in its pool, which the next guest with that id joins.
             with suppress(ApiError):
                 if vm_id != self.vm_id and not ct.text and (pool := pools_to_show().get(vm_id)):
                     deletions.append(f"pveum pool modify {pool} --vms {vm_id} --delete 1")
@@ -1128,7 +1133,7 @@ class Operation:
     process: str  # that carries it out; see `identify`
     pool: str = ""  # to which its API key was confined on arrival
     id: str = field(default_factory=lambda: os.urandom(8).hex())
-    # Its places in the order of arrivals and of ends, which hold also if the clock is set back.
+    # Sequence numbers of its arrival and its end. Unlike the times, they survive a wrong clock.
     serial: int = 0
     end_serial: int = 0
     requested: float = field(default_factory=time.time)
@@ -1330,12 +1335,13 @@ class OperationQueue:
         ahead = sum(not vm_ids.isdisjoint(other.vm_ids) for other in unfinished)
         if ahead >= MAX_QUEUE or (new.is_async and len(unfinished) >= MAX_OPERATIONS):
             raise ApiError(503, "Too many changes are queued; retry later")
-        new.serial = self.last_serial = self.last_serial + 1
+        self.last_serial += 1
+        new.serial = self.last_serial
         self.waiting.append(new)
         self.schedule()
         if new in self.waiting:
             log.info("change %s, %s by %s: queued", new.id, new, new.client)
-            records.create(new)  # if the disk hangs, this job does, and the next can be cancelled
+            records.create(new)
             new.queued_line = records.save(new)
 
     def schedule(self) -> None:
@@ -1428,7 +1434,8 @@ class OperationQueue:
         with self.lock:
             (self.running if operation in self.running else self.waiting).remove(operation)
             operation.ended, operation.result, operation.creators = time.time(), result, []
-            operation.end_serial = self.last_serial = self.last_serial + 1
+            self.last_serial += 1
+            operation.end_serial = self.last_serial
             records.save(operation)
             history = self.history_of(operation)
             history.append(operation)
@@ -1594,6 +1601,7 @@ class Records:
         return None
 
     def create(self, operation: Operation) -> None:
+        """Create an empty record. If the disk hangs here, the first line can still be cancelled."""
         self.submit(lambda path: open(path, "ab").close(), self.path(operation))
 
     def save(self, operation: Operation, sync: bool = False) -> Future[bool]:
@@ -1678,7 +1686,7 @@ def record_begun(operation: Operation) -> None:
             raise ApiError(503, f"{unwritable}; check whether that disk is full or hangs")
         if operations.is_stopping:  # the next process may have read the directory already
             raise ApiError(503, STOPPING)
-    elif says_queued:  # after a crash, that would mean nothing_done; no record is better
+    elif says_queued:  # a crash would turn that into a false nothing_done: update or delete it
         if records.wait(job, NEEDED_RECORD_SECONDS):
             return
         if not records.wait(records.forget(operation, sync=True), RECORD_SECONDS):
@@ -1746,8 +1754,9 @@ CONFLICT = any_of(
     CANNOT_ROLL_BACK,
 )
 EARLY_CHECK = any_of(NOT_FOUND, INVALID, NO_QUORUM, CONFLICT)
-# A storage's refusals, before it creates or grows a volume.
+# What Ceph's client logs if it reaches none of its monitors.
 NO_MONITOR = r"\S+ \w+ +0 monclient\(hunting\): authenticate timed out after \d+$"
+# A storage's refusals, before it creates or grows a volume.
 CEPH_AWAY = any_of(
     r"rbd (snapshot '[^']*' )?error: rbd: couldn't connect to the cluster!$",
     r"rbd error: rbd: listing images failed: \(110\)",
@@ -1791,7 +1800,7 @@ PREAMBLE = any_of(
     NO_MONITOR,
     r"ipcc_send_rec|creating a clone of |create (full|linked) clone of ",
 )
-# This is as harmless if the snapshot's storage was away. A cleanup that fails prints more.
+# This line is harmless only if the storage was away: then there was nothing to clean up.
 CLEANUP = "snapshot create failed: starting cleanup$"
 # Lines on stdout that a client should see as warnings.
 WARNING = any_of("WARN: ", "hookscript error ", "Failed to remove ", "can't lock file ")
@@ -2217,10 +2226,10 @@ def fetch_free_space(node: Node, storage: Storage) -> float | None:
     return space.free if space else None
 
 
-def fetch_zfs_size(node: Node, dataset: str, size: str) -> int | None:
+def fetch_zfs_size(node: Node, dataset: str, zfs_property: str) -> int | None:
     """Return a property of a dataset in bytes, if zfs answers."""
     with suppress(ApiError):
-        step = run_to_read(node, "zfs get", ["-Hp", "-o", "value", size, dataset])
+        step = run_to_read(node, "zfs get", ["-Hp", "-o", "value", zfs_property, dataset])
         return to_int("".join(step.out))
     return None
 
@@ -3045,7 +3054,7 @@ file_threads = ThreadPoolExecutor(32, "files")
 
 
 def in_time(read: Callable[..., T]) -> Callable[..., T]:
-    """Make a function that reads /etc/pve fail with 503, also if it hangs: that is FUSE.
+    """Make a function fail with 503 if /etc/pve cannot be read. It is FUSE, and may also hang.
 
     Handing work to a thread costs more than reading a file, so such a function reads all that
     belongs together. For that it calls the variants with a leading _, which have no timeout.
@@ -3346,9 +3355,11 @@ def observe(containers: list[Container], measure: bool = True) -> list[Observati
             measured = read_cgroup(ct.vm_id, pids, traffic.get(ct.vm_id))
             usage = Usage._make(old if new is None else new for new, old in zip(measured, usage))
         observations.append(Observation(ct, volumes, runs, usage, last_backup(ct)))
-    with_volumes = [seen for seen in observations if seen.volumes and seen.runs]
-    if measure and with_volumes:
-        measure_volumes(with_volumes)
+    measurable = [
+        seen for seen in observations if seen.volumes and seen.runs and seen.ct.node.local
+    ]
+    if measure and measurable:
+        measure_volumes(measurable)
     return observations
 
 
@@ -3364,7 +3375,7 @@ def measure_volumes(observations: list[Observation]) -> None:
     jobs = []
     with suppress(RuntimeError):  # the host's thread limit is reached
         for seen in observations:
-            if seen.ct.node.local and (pid := init_of(seen.ct.vm_id)):
+            if pid := init_of(seen.ct.vm_id):
                 for index, volume in enumerate(seen.volumes):
                     jobs.append((seen.volumes, index, *start_measuring(threads, pid, volume)))
     threads.shutdown(wait=False)  # each ends when it has nothing left to do
@@ -4313,7 +4324,7 @@ def validate(route: Endpoint, sent: Iterable[tuple[str, Any]]) -> JSON:
     for name, is_required in known.items():
         if is_required and name not in values:
             raise ApiError(400, f"Missing {name}: must be {PARAMETERS[name].description}")
-    if values.get("new_vm_id", 0) == values.get("vm_id"):
+    if "new_vm_id" in values and values["new_vm_id"] == values["vm_id"]:
         raise ApiError(400, "Invalid new_vm_id: must differ from vm_id")
     ip, gateway = values.get("ip", "dhcp"), values.get("gateway")
     if gateway and (ip == "dhcp" or (":" in ip) != (":" in gateway)):
@@ -5184,10 +5195,10 @@ def read_config(path: str) -> Config:
                 message += " (the line has a tab; replace it with spaces)"
             messages.append(f"{path}:{at}: {message}")
         raise ConfigError("\n".join(messages))
-    return replace(new, warnings=tuple(find_doubts(path, document, new)))
+    return replace(new, warnings=tuple(find_warnings(path, document, new)))
 
 
-def find_doubts(path: str, document: Document, new: Config) -> Iterator[str]:
+def find_warnings(path: str, document: Document, new: Config) -> Iterator[str]:
     """Yield a warning for each setting that is valid, but probably not intended."""
     if document.values.get("containers.allowed", []) in (None, ""):  # its items are commented out
         place = f"{path}:{document.lines['containers.allowed']}"
