@@ -3,7 +3,7 @@
 
 It runs as root, and changes containers only by running Proxmox's own commands: `pct`, and
 `ha-manager` for containers under Proxmox HA. In a cluster it runs them on the container's node, as
-root over SSH, like Proxmox's own tools. To read, it also runs `lvs`, `zfs get` and `grep`.
+root over SSH, like Proxmox's own tools. To read, it also runs `lvs`, `zfs get`, `df` and `grep`.
 
 To know all that it can do to your host, read as far as "From here on, nothing acts". Everything
 that starts a process, changes a container or writes a file other than a log is above that heading:
@@ -101,6 +101,7 @@ MAX_QUEUE = 100  # operations that may run or wait for one container
 SPARE_COMMANDS = 16  # beyond proxmox.max_commands, if that many commands hang
 MAX_SSH = 4  # reads of another node's status at once: its sshd drops logins if there are many
 MAX_LOG_LINES = 20000  # log lines that wait to be written
+MIN_AVAILABLE = 4 << 20  # bytes below which a file system is full; an overflow leaves up to 1 MB
 
 FILE_SECONDS = 5  # for Proxmox's files to be read
 REPLACE_SECONDS = 0.2  # for a file that Proxmox replaces to be there again
@@ -373,7 +374,7 @@ def grow_disk(
     with suppress(ApiError):  # the disk has grown, so a failed check is no error
         storage = storages().get(change.ct.conf.disks[disk].storage or "")
         if storage and storage.kind != "lvm":  # thick LVM has reserved the new size
-            free = fetch_free_space(change.node, storage)
+            free = fetch_free_space_or_report(change.node, storage)
             if free is not None and free < disk_size * GIB:
                 left = f"storage '{storage.name}' has only {in_unit(free, GIB)} GB left"
                 change.warn(f"The disk has grown by {disk_size} GB, but {left}")
@@ -516,7 +517,7 @@ def clone(
             pool=pool,
             snapname=snapshot,
         )
-    verify_clone(change, new_vm_id, targets, step)
+        verify_clone(change, new_vm_id, targets, step)  # deleting the snapshot may free space
     warn_of_inherited_settings(change, new_vm_id, ip)
     if ip:
         set_address(change, new_vm_id, ip, gateway)
@@ -569,8 +570,10 @@ def refuse_unless_it_fits(change: Change, target_name: str | None) -> list[Stora
             if source.kind == "lvmthin":
                 hint = f"; if it has deleted much data, first run: pct fstrim {ct.vm_id}"
     for name, size in needs.items():
-        free = fetch_room_for_clone(change, ct.node, known[name])
-        if free <= size:
+        free = fetch_free_space_or_report(ct.node, known[name])
+        if free is None and known[name].kind == "lvmthin":
+            change.warn(f"Could not check with lvs whether the clone fits on storage '{name}'")
+        if free is not None and free <= size:
             room = f"storage '{name}', which has {in_unit(free, GIB)} GB left"
             raise ApiError(409, f"VM {ct.vm_id} does not fit on {room}{hint}")
     return [known[name] for name in needs]
@@ -599,20 +602,19 @@ def fetch_copy_size(ct: Container, disk: str, source: Storage, target: Storage) 
     return reported
 
 
-def fetch_room_for_clone(change: Change, node: Node, storage: Storage) -> float:
-    """Return the bytes left on a storage. If they are not known, nothing is refused."""
-    free = change.read(fetch_free_space, node, storage)
-    if free is None and storage.kind == "lvmthin":
-        change.warn(f"Could not check with lvs whether storage '{storage.name}' is full")
-    return math.inf if free is None else free
-
-
 def verify_clone(change: Change, clone_id: int, targets: list[Storage], step: Step) -> None:
-    """If a thin pool fills up, pct may exit 0 although files are missing or corrupt."""
-    node = change.read(change.locate, clone_id)
+    """If a thin pool or a file system fills up, pct may exit 0 although files lack their data."""
     for storage in targets:
-        if storage.kind == "lvmthin" and not fetch_room_for_clone(change, node, storage):
-            message = f"The clone {clone_id} is corrupt, because storage '{storage.name}' is full"
+        if storage.kind != "lvmthin" and "path" not in storage.options:
+            continue  # ZFS fails with an error, Ceph waits for room, and thick LVM has reserved it
+        node = change.fetch_now(clone_id).node  # this waits out an outage of the node
+        free = change.read(fetch_free_space, node, storage)  # a report may predate the copy
+        is_full = f"storage '{storage.name}' is full"
+        if free is None:
+            tool = "lvs" if storage.kind == "lvmthin" else "df"
+            change.warn(f"The clone {clone_id} was not checked: {tool} did not say if {is_full}")
+        elif free == 0:
+            message = f"The clone {clone_id} may be corrupt, because {is_full}"
             raise ApiError(500, message, step.printed)
     if "/etc not present in CT" in step.printed:
         reason = "either its source has none, or the copy is incomplete"
@@ -2219,18 +2221,32 @@ def fetch_thin_space(node: Node, storage: Storage, name: str) -> ThinSpace | Non
 
 
 def fetch_free_space(node: Node, storage: Storage) -> float | None:
-    """Return the bytes that can still be written to a storage, if that is known."""
-    if storage.kind != "lvmthin":
-        return reported_free_space(node, storage.name)
-    space = fetch_thin_space(node, storage, storage.options.get("thinpool", ""))
-    return space.free if space else None
+    """Return the bytes that can be written to a storage now, or None if it does not tell."""
+    if storage.kind == "lvmthin":
+        space = fetch_thin_space(node, storage, storage.options.get("thinpool", ""))
+        return space.free if space else None
+    if storage.kind == "zfspool":
+        return fetch_zfs_size(node, storage.options.get("pool", ""), "available")
+    if "path" in storage.options:  # a directory, NFS, CIFS or btrfs
+        free = fetch_number(node, "df", ["-B1", "--output=avail", storage.options["path"]])
+        return 0 if free is not None and free < MIN_AVAILABLE else free
+    return None
+
+
+def fetch_free_space_or_report(node: Node, storage: Storage) -> float | None:
+    free = fetch_free_space(node, storage)
+    return reported_free_space(node, storage.name) if free is None else free
 
 
 def fetch_zfs_size(node: Node, dataset: str, zfs_property: str) -> int | None:
-    """Return a property of a dataset in bytes, if zfs answers."""
+    return fetch_number(node, "zfs get", ["-Hp", "-o", "value", zfs_property, dataset])
+
+
+def fetch_number(node: Node, name: str, arguments: list[str]) -> int | None:
+    """Return the number that a command prints on its last line, or None if it fails or hangs."""
     with suppress(ApiError):
-        step = run_to_read(node, "zfs get", ["-Hp", "-o", "value", zfs_property, dataset])
-        return to_int("".join(step.out))
+        lines = run_to_read(node, name, arguments).out
+        return to_int(lines[-1]) if lines else None
     return None
 
 
@@ -3257,6 +3273,8 @@ def require_pool(name: str) -> ResourcePools:
 
 def storages() -> dict[str, Storage]:
     sections = parse_section_file(read_pve("storage.cfg"))
+    # Proxmox has this storage even without storage.cfg (parse_config in PVE::Storage::Plugin).
+    sections.setdefault(("dir", "local"), {"path": "/var/lib/vz"})
     return {name: Storage(name, kind, options) for (kind, name), options in sections.items()}
 
 

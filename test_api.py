@@ -68,6 +68,7 @@ from simulated_host import (
     GIB,
     MIB,
     PYTHON,
+    STORAGE_PATHS,
     SYSTEM_COMMANDS,
     Host,
     link_commands,
@@ -1072,9 +1073,28 @@ def test_growing_by_more_than_a_storage_reports_is_a_warning(api, storage, free_
     assert_success(change(api, "resize"), GROWN, warned(warnings))
 
 
-def test_a_resize_succeeds_if_lvs_cannot_be_run(api):
-    api.host.add(104)
-    (api.host.directory / "bin/lvs").unlink()
+@pytest.mark.parametrize("storage", ["nas", "local-zfs"])
+@table(
+    "available, reported, warnings",
+    {
+        "it has room": (5 * GIB, 0, []),
+        "it has none": (4 * GIB, 90 * GIB, [Mentions("4 GB", "5 GB")]),
+        "it does not answer": (None, 3 * GIB, [Mentions("3 GB", "5 GB")]),
+    },
+)
+def test_the_warning_of_a_growth_asks_the_storage_first(
+    api, storage, available, reported, warnings
+):
+    api.host.add(104, rootfs=f"{storage}:vm-104-disk-0,size=8G")
+    api.host.set_available(storage, available)
+    api.host.report_storage(storage, 100 * GIB, 100 * GIB - reported)
+    assert_success(change(api, "resize"), GROWN, warned(warnings))
+
+
+@table("storage, tool", {"lvs": ("local-lvm", "lvs"), "df": ("nas", "df")})
+def test_a_resize_succeeds_if_its_storage_cannot_be_asked(api, storage, tool):
+    api.host.add(104, rootfs=f"{storage}:vm-104-disk-0,size=8G")
+    (api.host.directory / "bin" / tool).unlink()
     assert_success(change(api, "resize"), GROWN)
 
 
@@ -1753,10 +1773,14 @@ def assert_fits(api, fits, vm_id=104, **parameters):
         assert api.host.changes() == []
 
 
-@pytest.mark.parametrize("storage", ["local", "thick", "ceph", "btrfs"])
+@pytest.mark.parametrize("storage", ["local", "thick", "ceph", "btrfs", "second"])
 @table("version", {"VE 8": 8, "VE 9": 9})
 def test_a_clone_that_exceeds_what_a_storage_reports_is_refused(api, storage, version):
+    """The report counts for a storage that cannot be asked, or that does not answer."""
     add_clone_source(api.host, "proxmox")
+    api.host.set_available("local", None)
+    api.host.set_available("btrfs", None)
+    api.host.inject("lvs", "all", **LVS_FAILS)
     api.host.report_storage(storage, 100 * GIB, 96 * GIB, version=version)
     assert_fits(api, False, storage=storage)
 
@@ -1844,13 +1868,140 @@ def test_a_storage_that_is_not_configured_is_left_to_pct(api, source, target):
     assert_error(response, 409, "nothing_done", error=stderr, details=stderr)
 
 
-def test_only_a_thin_pool_is_checked_after_a_clone(api):
-    """Thick LVM may be full to its last extent, and elsewhere a write that fails is an error."""
+@on_both_nodes
+@pytest.mark.parametrize("storage", ["btrfs", "local-zfs"])
+@table(
+    "available_gb, reported_gb, fits",
+    {
+        "less is available than the report leaves": (4, 6, False),
+        "room was just freed": (6, 4, True),
+    },
+)
+def test_a_clone_asks_its_storage_for_room(cluster, node, storage, available_gb, reported_gb, fits):
+    add_clone_source(cluster.host, node, **ZFS_DISKS)
+    cluster.host.set_available(storage, available_gb * GIB, node)
+    cluster.host.report_storage(storage, 100 * GIB, (100 - reported_gb) * GIB, node)
+    assert_fits(cluster, fits, storage=storage)
+
+
+@table("available, fits", {"full": (4 * MIB - 1, False), "not full": (4 * MIB, True)})
+def test_a_clone_of_unknown_size_is_refused_only_by_a_full_file_system(api, available, fits):
     api.host.add(104)
+    api.host.set_available("nas", available)
+    assert_fits(api, fits, storage="nas")
+
+
+def assert_may_be_corrupt(api, response, storage):
+    error = Mentions(105, "may be corrupt", f"'{storage}'")
+    assert_error(response, 500, "incomplete", error=error, details=TEXT, data=STOPPED_CLONE)
+    assert not api.host.is_running(105)
+
+
+@table(
+    "node, disks, parameters, storage, available",
+    {
+        "directory": ("pve1", {}, {"storage": "local"}, "local", 0),
+        "btrfs": ("pve1", {}, {"storage": "btrfs"}, "btrfs", 1016 << 10),
+        "NFS on another node": ("pve2", {}, {"storage": "nas"}, "nas", 4 * MIB - 1),
+        "although a start is demanded": ("pve1", {}, {"storage": "nas", "start": True}, "nas", 0),
+        "only a mount point": ("pve1", {"mp0": "nas:104/data.raw,mp=/srv,size=1G"}, {}, "nas", 0),
+    },
+)
+def test_a_clone_that_fills_a_file_system_is_incomplete(
+    cluster, node, disks, parameters, storage, available
+):
+    cluster.host.add(104, node=node, **disks)
+    cluster.host.report_storage(storage, 100 * GIB, GIB, node)
     response = clone_and_meanwhile(
-        api, lambda: api.host.report_storage("thick", **FULL_STORAGE), storage="thick"
+        cluster, lambda: cluster.host.set_available(storage, available, node), **parameters
     )
-    assert_success(response, CLONED, STARTED_CLONE)
+    assert_may_be_corrupt(cluster, response, storage)
+    asked = [(call.node, call.argv) for call in cluster.host.calls("df")]
+    assert asked == [(node, ["df", "-B1", "--output=avail", STORAGE_PATHS[storage]])] * 2
+
+
+def test_the_storage_local_is_checked_on_a_host_without_storage_cfg(api):
+    api.host.add(104, rootfs="local:104/vm-104-disk-0.raw,size=8G")
+    (api.host.pve / "storage.cfg").unlink()
+    response = clone_and_meanwhile(api, lambda: api.host.set_available("local", 0))
+    assert_may_be_corrupt(api, response, "local")
+
+
+def test_the_space_that_the_temporary_snapshot_frees_hides_no_overflow(api):
+    api.host.add(104, running=True, rootfs="btrfs:104/vm-104-disk-0.raw,size=8G")
+    with api.host.hold("delsnapshot", 104):
+        with api.host.hold("clone", 104):
+            request = api.background(change, api, "clone")
+            api.host.wait_until_held("clone", 104)
+            api.host.set_available("btrfs", 0)
+        api.host.wait_until_held("delsnapshot", 104)
+        api.host.set_available("btrfs", GIB)
+    assert_may_be_corrupt(api, request.result(), "btrfs")
+    assert api.host.snapshots(104) == []
+
+
+def test_a_short_outage_of_the_node_hides_no_overflow(cluster):
+    host = cluster.host
+    host.add(104, node="pve4")
+    with host.hold("clone", 104):
+        request = cluster.background(change, cluster, "clone", storage="nas")
+        host.wait_until_held("clone", 104)
+        host.set_available("nas", 0, "pve4")
+        host.inject("ssh", "pve4", stderr=NO_ROUTE + "\n")
+        logins = len(host.calls("ssh"))
+    wait_until(lambda: len(host.calls("ssh")) > logins + 1)
+    host.clear_fault("ssh", "pve4")
+    assert_may_be_corrupt(cluster, request.result(), "nas")
+
+
+@table(
+    "target, storage, available",
+    {
+        "it just fits": ("nas", "nas", 4 * MIB),
+        "another storage is full": ("btrfs", "nas", 0),
+        "ZFS would have failed": ("local-zfs", "local-zfs", 0),
+        "thick LVM is allocated to its last extent": ("thick", "nas", 0),
+    },
+)
+def test_a_clone_succeeds_unless_a_full_storage_can_have_damaged_it(
+    api, target, storage, available
+):
+    def fill():
+        api.host.set_available(storage, available)
+        api.host.report_storage(target, **FULL_STORAGE)
+
+    api.host.add(104)
+    assert_success(clone_and_meanwhile(api, fill, storage=target), CLONED, STARTED_CLONE)
+
+
+UNCHECKED_ON_NFS = {**STARTED_CLONE, "warnings": [Mentions(105, "not checked", "df", "'nas'")]}
+
+
+def test_a_clone_does_not_pass_as_checked_if_df_fails(api):
+    api.host.add(104)
+    api.host.set_available("nas", None)
+    api.host.report_storage("nas", 100 * GIB, GIB)
+    assert_success(change(api, "clone", storage="nas"), CLONED, UNCHECKED_ON_NFS)
+
+
+def test_a_clone_does_not_pass_as_checked_if_df_hangs(start):
+    api = start(proxmox={"read_timeout_seconds": 1})
+    api.host.add(104, rootfs="nas:104/vm-104-disk-0.raw,size=8G")
+    with api.host.hold("df", "nas"):
+        assert_success(change(api, "clone"), CLONED, UNCHECKED_ON_NFS)
+
+
+def test_a_dead_storage_holds_up_neither_a_clone_to_another_nor_a_read(start):
+    api = start(proxmox={"read_timeout_seconds": 3600})
+    api.host.add_many([104, 106])
+    with api.host.hold("df", "nas"):
+        waiting = api.background(change, api, "clone", 106, new_vm_id=107, storage="nas")
+        api.host.wait_until_held("df", "nas")
+        assert_success(change(api, "clone", storage="btrfs"), CLONED, STARTED_CLONE)
+        assert listed(api) == [104, 105, 106]
+        asked = [call.argv[-1] for call in api.host.calls("df")]
+        assert asked == ["/mnt/pve/nas", "/srv/btrfs", "/srv/btrfs"]
+    assert waiting.result().status == 200
 
 
 def test_a_clone_without_etc_is_an_error_that_blames_no_storage(api):

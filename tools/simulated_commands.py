@@ -1,4 +1,4 @@
-"""The commands of a simulated Proxmox VE host: pct, ha-manager, lvs, zfs and ssh.
+"""The commands of a simulated Proxmox VE host: pct, ha-manager, lvs, zfs, df and ssh.
 
 Each command is a script in the host's `bin` directory. All state is in files below the host's
 directory, which `simulated_host.Host` creates and describes.
@@ -674,11 +674,11 @@ def end_with(fault):
     return fault["exit_status"]
 
 
-# zfs
+# zfs and df
 
 
 def zfs(arguments):
-    """Print a size of a dataset; see `Host.fill_dataset`."""
+    """Print a size of a dataset; see `Host.fill_dataset` and `Host.set_available`."""
     log_call()
     *command, name, dataset = arguments
     if command != ["get", "-Hp", "-o", "value"]:
@@ -687,6 +687,20 @@ def zfs(arguments):
     if not sizes:
         raise CommandError(f"cannot open '{dataset}': dataset does not exist", 1)
     print(sizes[name])
+    return 0
+
+
+def df(arguments):
+    """Print the bytes that are available at a storage's path; see `Host.set_available`."""
+    log_call()
+    *options, path = arguments
+    if options != ["-B1", "--output=avail"]:
+        raise CommandError(f"not simulated: df {' '.join(arguments)}", 1)
+    wait_while_held("df", os.path.basename(path))
+    sizes = read_record(f"{ROOT}/state/path.{this_node()}.{path.replace('/', '.')}")
+    if not sizes:
+        raise CommandError(f"df: {path}: No such file or directory", 1)
+    print(f"{'Avail':>12}\n{sizes['available']:>12}")
     return 0
 
 
@@ -753,7 +767,7 @@ def ssh(arguments):
     return end_with(fault)
 
 
-COMMANDS = {"pct": pct, "ha-manager": ha_manager, "lvs": lvs, "zfs": zfs, "ssh": ssh}
+COMMANDS = {"pct": pct, "ha-manager": ha_manager, "lvs": lvs, "zfs": zfs, "df": df, "ssh": ssh}
 
 
 def main():

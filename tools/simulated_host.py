@@ -13,7 +13,7 @@ The directory contains:
     calls       a log of the commands that were started
     faults/     failures that a test has injected
     holds/      commands that a test is holding
-    state/      thin pools, ZFS datasets, resource pools and HA services
+    state/      thin pools, ZFS datasets, file systems, resource pools and HA services
 """
 
 import contextlib
@@ -41,6 +41,7 @@ PYTHON = os.path.realpath(sys.executable)
 # The only real programs on the daemon's PATH: those that it runs on another node, and env for ssh.
 SYSTEM_COMMANDS = ["sh", "cat", "env", "grep", "mktemp", "rm"]
 THIN_POOLS = ["pve/data", "other/more"]
+STORAGE_PATHS = {"local": "/var/lib/vz", "btrfs": "/srv/btrfs", "nas": "/mnt/pve/nas"}
 STORAGE_CFG = """\
 dir: local
 \tpath /var/lib/vz
@@ -69,6 +70,12 @@ rbd: ceph
 
 btrfs: btrfs
 \tpath /srv/btrfs
+\tcontent rootdir
+
+nfs: nas
+\texport /pve
+\tpath /mnt/pve/nas
+\tserver 192.0.2.9
 \tcontent rootdir
 """
 MEMINFO_MB = {
@@ -178,6 +185,8 @@ class Host:
             self.add_node_directory(node)
             for pool in THIN_POOLS:
                 self.fill_pool(pool, 12.5, node=node)
+            for storage in STORAGE_PATHS:
+                self.set_available(storage, 90 * GIB, node)
         (self.pve / "lxc").symlink_to(f"nodes/{self.name}/lxc")
         (self.pve / "storage.cfg").write_text(STORAGE_CFG)
         (self.pve / "datacenter.cfg").write_text("keyboard: de\n")
@@ -375,6 +384,15 @@ class Host:
         sizes = {"referenced": stored_gb * GIB, "logicalreferenced": logical_gb * GIB}
         commands.write_record(path, sizes)
 
+    def set_available(self, storage, available, node=None):
+        """Set the bytes that df or zfs calls available on a storage. With None, they fail."""
+        if storage == "local-zfs":
+            kind, name = "dataset", "rpool/data"
+        else:
+            kind, name = "path", STORAGE_PATHS[storage]
+        path = self.directory / f"state/{kind}.{node or self.name}.{name.replace('/', '.')}"
+        commands.write_record(path, {} if available is None else {"available": available})
+
     def report_storage(self, storage, total, used, node=None, version=9, age=0):
         """Broadcast a storage's size and usage in bytes."""
         kind = "pve-storage-9.0" if version >= 9 else "pve2-storage"
@@ -468,7 +486,7 @@ class Host:
         """Block a command in the middle of its work until the `with` block ends.
 
         The arguments are those of `inject`; ("ha", id) blocks the HA manager before it acts, and
-        ("ha-start", id) while it starts a container.
+        ("ha-start", id) while it starts a container. ("df", "nas") blocks df on the NFS storage.
         """
         path = self.directory / f"holds/{command}.{target}"
         (self.directory / f"state/held.{command}.{target}").unlink(missing_ok=True)
