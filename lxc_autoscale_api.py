@@ -432,9 +432,9 @@ def roll_back(change: Change, vm_id: int, snapshot_name: str) -> None:
     ha = ha_state(vm_id)
     if ha and (ct.runs or "started" in (ha.wanted, ha.state)):
         roll_back_under_ha(change, ha, snapshot_name)
-    elif ct.runs:  # pct starts it, so that happens even if the daemon is killed meanwhile
+    elif ct.runs:
         try:
-            step = change.pct(ROLLBACK_AND_START, snapshot_name, start=True)
+            step = run_rollback(change, snapshot_name)
             wait_until(change, vm_id, True, step)
         except ApiError:
             now = change.fetch_remains().get(vm_id)
@@ -442,12 +442,28 @@ def roll_back(change: Change, vm_id: int, snapshot_name: str) -> None:
                 change.repairs.append(f"pct start {vm_id}")
             raise
     else:
-        change.pct(ROLLBACK, snapshot_name)
+        run_rollback(change, snapshot_name)
     old, new = describe_limits(ct.conf), describe_limits(snapshot)
     for name in old:
         if name in new and old[name] != new[name]:
             values = f"from {old[name]} to {new[name]}"
             change.warn(f"The rollback has changed {name} of VM {vm_id} {values}")
+
+
+def run_rollback(change: Change, name: str) -> Step:
+    try:
+        if change.ct.runs:  # pct starts it, so that happens even if the daemon is killed meanwhile
+            return change.pct(ROLLBACK_AND_START, name, start=True)
+        return change.pct(ROLLBACK, name)
+    except ApiError as error:
+        # LVM-thin removes a volume, and then creates it from the snapshot. If that fails, so does
+        # every later rollback and start (volume_snapshot_rollback in PVE::Storage::LvmThinPlugin).
+        if found := re.search(rf"lvm rollback '(\S+/snap_(\S+)_{name})' error", error.message):
+            snapshot, volume = found.groups()
+            change.warn(f"{volume} is removed; its thin pool needs room to create it again")
+            create = f"lvcreate -kn -n {volume} -s {snapshot}"
+            change.repairs.append(f"{create} && pct rollback {change.vm_id} {name}")
+        raise
 
 
 def describe_limits(conf: Section) -> dict[str, object]:
@@ -561,21 +577,26 @@ def refuse_unless_it_fits(change: Change, target_name: str | None) -> list[Stora
     """
     ct, known = change.ct, storages()
     needs: dict[str, float] = defaultdict(int)
-    hint = ""
+    trimmable: dict[str, float] = defaultdict(int)  # the part that may be deleted data
     for name, disk in ct.conf.disks.items():
         source = known.get(disk.storage or "")
         target = known.get(target_name) if target_name else source
         if source and target:  # otherwise pct refuses the clone
-            needs[target.name] += fetch_copy_size(ct, name, source, target)
-            if source.kind == "lvmthin":
-                hint = f"; if it has deleted much data, first run: pct fstrim {ct.vm_id}"
+            size = fetch_copy_size(ct, name, source, target)
+            needs[target.name] += size
+            # lvs counts deleted data, but the report of a running container's root disk does not.
+            if source.kind == "lvmthin" and not (ct.runs and name == "rootfs"):
+                trimmable[target.name] += size
     for name, size in needs.items():
         free = fetch_free_space_or_report(ct.node, known[name])
         if free is None and known[name].kind == "lvmthin":
             change.warn(f"Could not check with lvs whether the clone fits on storage '{name}'")
         if free is not None and free <= size:
             room = f"storage '{name}', which has {in_unit(free, GIB)} GB left"
-            raise ApiError(409, f"VM {ct.vm_id} does not fit on {room}{hint}")
+            message = f"VM {ct.vm_id} does not fit on {room}"
+            if size - trimmable[name] < free and not ct.conf.flag("template"):  # that is read-only
+                message += f"; if it has deleted much data, first run: pct fstrim {ct.vm_id}"
+            raise ApiError(409, message)
     return [known[name] for name in needs]
 
 
@@ -909,10 +930,7 @@ def roll_back_under_ha(change: Change, ha: HAState, snapshot_name: str) -> None:
     refuse_impossible_rollback(change.ct, snapshot_name)
     try:
         settle_through_ha(change, vm_id, runs=False)
-        if change.ct.runs:
-            change.pct(ROLLBACK_AND_START, snapshot_name, start=True)
-        else:
-            change.pct(ROLLBACK, snapshot_name)
+        run_rollback(change, snapshot_name)
     finally:
         if change.has_begun:
             change.repairs.append(f"ha-manager set ct:{vm_id} --state started")
@@ -1110,13 +1128,22 @@ class Change:
                 if vm_id != self.vm_id and not ct.text and (pool := pools_to_show().get(vm_id)):
                     deletions.append(f"pveum pool modify {pool} --vms {vm_id} --delete 1")
         failed = [step.command for step in self.steps if step.error is not None]
+        sentences = []
+        if CLONE in failed and self.may_have_cloned():
+            (clone_id,) = self.before.keys() - {self.vm_id}
+            sentences.append(f"Check the storage: {stray_volumes(clone_id)}.")
         if now and not unlocks:  # only a deletion works on volumes without leaving its lock
             failed = [command for command in failed if command.name == DESTROY.name]
-        sentences = [command.aftermath for command in failed]
+        sentences += [command.aftermath for command in failed]
         if commands := dict.fromkeys([*unlocks, *deletions, *self.repairs]):
             where = f"If no task of VM {self.vm_id} is running, run on node '{self.node.name}'"
             sentences.append(f"{where}: {'; '.join(commands)}")
         return " ".join(filter(None, sentences))
+
+
+def stray_volumes(clone_id: int) -> str:
+    """pct adds a volume to a clone's configuration only after it has copied the data."""
+    return f"the clone may have left a volume with the id {clone_id} that no container shows"
 
 
 # The queue of operations: when a change begins, and who waits for it
@@ -1722,6 +1749,7 @@ def wait_for_other_process(operation: Operation) -> Result:
     body = ApiError(500, "The daemon ended during the change; inspect the container").body(UNKNOWN)
     if operation.clone_id:
         body["data"] = Cloned(vm_id=operation.clone_id, started=False)
+        body["error"] += f"; {stray_volumes(operation.clone_id)}"
     return Result(500, body)
 
 

@@ -1650,6 +1650,36 @@ def test_lvs_tells_the_usage_of_volumes_without_a_report(
         assert host.changes() == []
 
 
+# The root disk uses 5 GB and the mount point 3 GB. Only the pool of the target is nearly full.
+@table(
+    "settings, free_gb, helps",
+    {
+        "a stopped container": ({}, 4, True),
+        "a template": ({"template": 1}, 4, False),
+        "a running container whose root disk is too large": ({"running": True}, 4, False),
+        "a running container whose root disk fits": ({"running": True}, 6, True),
+        "the target is full": ({}, 0, False),
+    },
+)
+def test_fstrim_is_proposed_only_where_it_can_help(api, settings, free_gb, helps):
+    api.host.add(104, mp0="local-lvm:vm-104-disk-1,mp=/srv,size=8G", **settings)
+    api.host.report_container(104, disk=5 * GIB if "running" in settings else 0)
+    api.host.fill_volume("pve/vm-104-disk-0", 8, 5)
+    api.host.fill_volume("pve/vm-104-disk-1", 8, 3)
+    api.host.fill_pool("other/more", 100 - free_gb)
+    response = change(api, "clone", storage="second", full=True)
+    assert_error(response, 409, "nothing_done", error=Mentions("does not fit"))
+    assert ("pct fstrim 104" in response.body["error"]) == helps
+
+
+def test_fstrim_is_not_proposed_for_a_source_on_another_kind_of_storage(api):
+    api.host.add(104, **ZFS_DISKS)
+    api.host.fill_dataset("rpool/data/subvol-104-disk-0", 5, 5)
+    api.host.set_available("nas", GIB)
+    response = change(api, "clone", storage="nas")
+    assert_error(response, 409, "nothing_done", error=Matches(".* has 1 GB left"))
+
+
 # `before` and `after` are the usage of pve/data in percent, which is also GB.
 @table(
     "parameters, before, after",
@@ -3916,6 +3946,59 @@ def test_a_rollback_that_leaves_no_lock_has_not_mixed_the_volumes(fail_change, f
     assert ("volumes" in details, details.endswith(": pct start 104")) == (False, is_advised)
 
 
+THIN_POOL_IS_FULL = "Cannot create new thin volume, free space in thin pool pve/data reached"
+
+
+@table(
+    "container, name, start_again",
+    {
+        "stopped": ({}, "old", ""),
+        "a name with underscores": ({}, "old_1_old", ""),
+        "running": ({"running": True}, "old", "; pct start 104"),
+        "under HA": (RUNNING_UNDER_HA, "old", "; ha-manager set ct:104 --state started"),
+    },
+)
+def test_a_rollback_that_has_lost_a_thin_volume_says_how_to_create_it(
+    api, container, name, start_again
+):
+    api.host.add(104, snapshots=[name], **container)
+    snapshot = f"pve/snap_vm-104-disk-1_{name}"
+    stdout = '  Logical volume "vm-104-disk-1" successfully removed.\n'
+    stderr = f"lvm rollback '{snapshot}' error:   {THIN_POOL_IS_FULL} threshold.\n"
+    api.host.inject("rollback", 104, stdout=stdout, stderr=stderr, lock="rollback", **STOPS)
+    response = change(api, "rollback", snapshot_name=name)
+    assert_error(response, 409, "incomplete", details=Mentions("vm-104-disk-1", "needs room"))
+    repair = f"lvcreate -kn -n vm-104-disk-1 -s {snapshot} && pct rollback 104 {name}"
+    assert response.body["details"].endswith(f"'proxmox': pct unlock 104; {repair}{start_again}")
+
+
+def test_a_rollback_on_a_full_thin_pool_is_tried(api):
+    """It works if the container has filled the pool itself."""
+    api.host.add(104, snapshots=["old"])
+    api.host.fill_pool("pve/data", 100)
+    assert_success(change(api, "rollback"), "Rolled back VM 104 to snapshot 'old'")
+
+
+STRAY_VOLUME = Mentions("a volume with the id 105", "no container shows")
+
+
+@table(
+    "command, vm_id, fault, is_told",
+    {
+        "Ceph goes away": ("clone", 104, {"stdout": "/dev/rbd1\n", "stderr": NO_CEPH}, True),
+        "pct is killed": ("clone", 104, {"exit_status": -signal.SIGKILL}, True),
+        "the id is somebody else's": (
+            "clone", 104, {"stderr": "CT 105 already exists on node 'pve'", "lock": "disk"}, False
+        ),
+        "only the start fails": ("start", 105, {"stderr": "startup failed"}, False),
+    },
+)  # fmt: skip
+def test_a_copy_that_fails_may_leave_a_volume(api, command, vm_id, fault, is_told):
+    api.host.add(104)
+    api.host.inject(command, vm_id, **fault)
+    assert (change(api, "clone").body["details"] == STRAY_VOLUME) == is_told
+
+
 @table("stays, is_advised", {"pct has removed it": (False, True), "it exists": (True, False)})
 def test_a_failed_clone_that_its_pool_still_lists_comes_with_advice(api, stays, is_advised):
     api.host.add(104)
@@ -5108,7 +5191,8 @@ def test_after_a_crash_nothing_is_resumed(start):
     assert (cut_off["state"], cut_off["outcome"]) == ("failed", "unknown")
     assert cut_off["parameters"]["new_vm_id"] == 100
     repeat = change(new, "clone", new_vm_id=None, headers=ONCE)
-    assert_error(repeat, 500, "unknown", data={"vm_id": 100, "started": False})
+    error = Mentions("a volume with the id 100")
+    assert_error(repeat, 500, "unknown", error=error, data={"vm_id": 100, "started": False})
     assert new.host.changes() == ["pct clone 104 100 --hostname web"]
     last = restart(start, new)
     assert operations(last) == rows
