@@ -1816,6 +1816,7 @@ NOT_CLONED = any_of(OTHER_TASK, ID_IN_USE)
 MIGRATION_LOCK = r"^can't lock file '[^']*/pve-migrate-"  # a replication holds it, too
 NO_WORKER = "start(ing)? worker failed"  # pct could not fork its task (PVE::RESTEnvironment)
 NO_PID = "unable to get PID for CT|pid fd$"  # after a start: the container ran, and has exited
+NO_HOTPLUG = "unable to hotplug"  # not the word alone, which a refused name may contain
 # pct gave up waiting, or could not write its list of tasks. What it began may go on.
 GAVE_UP = any_of("(?<!- )got timeout", "command timed out", "monitor socket", "/pve/tasks/")
 
@@ -1960,7 +1961,7 @@ def outcome_of(steps: list[Step], before: Containers, now: Containers) -> Outcom
     if step.error is None:  # what failed came after it
         return UNKNOWN if step.command.acts_later else INCOMPLETE
     if parameters := step.refused_parameters():  # pct reports a failed hotplug in the same way
-        return INCOMPLETE if "hotplug" in " ".join(parameters.values()) else NOTHING_DONE
+        return INCOMPLETE if NO_HOTPLUG in " ".join(parameters.values()) else NOTHING_DONE
     if re.search(step.command.refusals, step.error):
         return NOTHING_DONE
     if step.shows_work():
@@ -2006,7 +2007,7 @@ def explain(step: Step) -> ApiError:
         )
         if "snapname" in parameters:  # pct does not say what its rule is
             message += f" (must be {PARAMETERS['snapshot_name'].description})"
-        status = 409 if "hotplug" in message else 400  # the running container did not accept it
+        status = 409 if NO_HOTPLUG in message else 400  # the running container did not accept it
         return ApiError(status, message, step.printed)
     message = step.error or str(step)
     # A program that pct ran gives the reason after its name: "mount: can't read superblock …".
@@ -2337,6 +2338,9 @@ def list_containers(tag: str = "", pool: str = "") -> Success[list[ContainerJSON
 
     The fields are those of the status. Usage is from reports up to 10 s old, which lack
     `swap_used`, `memory_shared`, the figures of `mountpoints` and, before VE 9, `pressure`.
+
+    A parameter that looks like a filter but is none gets 400: a field's name, another endpoint's
+    parameter, or a name that begins with `pool` or `tag` in any case. Other names are ignored.
     """
     pools = require_pool(pool).by_id if pool else pools_to_show()
     containers = [
@@ -4303,11 +4307,11 @@ def sent_parameters(route: Endpoint, request: Request) -> list[tuple[str, Any]]:
     is_list = route.path == "/resource/vm/list"
     if is_list or not route.parameters:
         # These ignore a query, unless it looks like a filter or is another endpoint's parameter.
-        filters = {"tag", *ContainerJSON.__annotations__} if is_list else set()
         mistakes = {*PARAMETERS, *ALIASES} - {"tag", "pool"}
-        pairs = parse_qsl(request.query, keep_blank_values=True)
         return [
-            (name, text) for name, text in pairs if name in filters or (text and name in mistakes)
+            (name, text)
+            for name, text in parse_qsl(request.query, keep_blank_values=True)
+            if (is_list and looks_like_a_filter(name)) or (text and name in mistakes)
         ]
     try:
         pairs = parse_qsl(
@@ -4323,6 +4327,11 @@ def sent_parameters(route: Endpoint, request: Request) -> list[tuple[str, Any]]:
     if route.method == "POST" or (route.method == "DELETE" and has_body):
         return [*query, *parse_json_body(request)]
     return query
+
+
+def looks_like_a_filter(name: str) -> bool:
+    """If the list ignored such a name, a script would go on to act on every container."""
+    return name.lower().startswith(("pool", "tag")) or name in ContainerJSON.__annotations__
 
 
 JSON_HINT = 'the body must be an object such as {"vm_id": 104}'
@@ -4606,7 +4615,8 @@ CHANGE_HEADERS = {
     "Prefer": "With respond-async, the response is 202 as soon as the request is valid.",
     "Idempotency-Key": "A unique string. A repeated request gets the result of the first one.",
 }
-OVERVIEW = """An unknown parameter is an error, and an optional one that is null counts as not sent.
+OVERVIEW = """An unknown parameter is an error, except for the list of containers (see there) and
+for endpoints without parameters. An optional parameter that is null counts as not sent.
 Integers and booleans may be strings. A DELETE may have its parameters in a JSON body. HEAD and
 OPTIONS work too. `lxc_id` and `container_id` stand for `vm_id`, `new_lxc_id` for `new_vm_id`, and
 `new_lxc_name` and `hostname` for `new_vm_name`, in which _ becomes -.

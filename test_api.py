@@ -3307,7 +3307,10 @@ def test_the_list_is_filtered_and_refuses_what_only_looks_like_a_filter(pools):
         "pool=none": 404,
         **dict.fromkeys(["tag=", "tag", "pool=", "tag=a,b", "tag=www&tag=prod"], 400),
         **dict.fromkeys(["tags=www", "name=", "status=running", "node=pve", "cores=2"], 400),
+        **dict.fromkeys(["pools=web", "Tag=www", "POOL=db", "pool_name=db", "poolid=db"], 400),
+        **dict.fromkeys(["tag[]=www", "pool=db&Tags="], 400),
         **dict.fromkeys(["page=1", "snapshot_name=", f"api_key={KEY}"], everything),
+        **dict.fromkeys(["stage=1", "spool=1", "_=1766755200"], everything),
     }
     assert {query: listed(pools, query) for query in expected} == expected
     for path in ("/routes?tag=x", "/openapi.json?pool=x", "/resource/cluster/status?name=x"):
@@ -3859,6 +3862,19 @@ def test_the_error_is_the_line_of_pct_that_gives_the_reason(api, command, stdout
     api.host.inject(command, 104, stdout=stdout, stderr=stderr)
     body = change(api, command).body
     assert (body["error"], body["details"]) == (error, Mentions(stdout.strip(), stderr.strip()))
+
+
+def test_a_refused_name_is_not_taken_for_a_failed_hotplug(api):
+    api.host.add(104, running=True)
+    response = change(api, "snapshot", snapshot_name="2026-before-hotplug")
+    assert_error(response, 400, "nothing_done", error=Mentions("snapshot_name"), details=TEXT)
+
+
+def test_a_failed_hotplug_is_a_conflict(api):
+    reason = "memory: unable to hotplug memory: Device or resource busy"
+    api.host.add(104, running=True)
+    api.host.inject("set", 104, stderr=f"{BAD_PARAMETER}{reason}\n{USAGE}")
+    assert_error(change(api, "memory"), 409, "incomplete", error=reason, details=TEXT)
 
 
 def test_details_keep_only_the_end_of_a_long_output(api):
@@ -7872,6 +7888,8 @@ def test_openapi_has_what_the_readme_leaves_to_it(openapi):
     assert openapi["info"]["description"] == Mentions(*module.ALIASES, 409, 504, "pool key")
     status = openapi["paths"]["/resource/vm/status"]["get"]
     assert status["description"] == Matches(r"(?s)- `cores`.*\n- `addresses`.*")
+    the_list = openapi["paths"]["/resource/vm/list"]["get"]
+    assert the_list["description"] == Mentions("begins with `pool` or `tag`", 400, "ignored")
 
 
 def test_every_openapi_reference_resolves(api):
