@@ -5191,6 +5191,18 @@ def test_a_change_of_the_old_daemon_is_unknown_as_soon_as_that_is_killed(start):
     assert samples_of(new, "scaling_") == {}, "it was not this process's request"
 
 
+@table("is_same_boot, state", {"this boot": (True, "running"), "another boot": (False, "failed")})
+def test_a_process_of_another_boot_is_dead_although_its_pid_and_start_time_recur(
+    start, is_same_boot, state
+):
+    boot_id = Path("/proc/sys/kernel/random/boot_id").read_text().strip()
+    process = module.identify(os.getpid())
+    if not is_same_boot:
+        process = process.replace(boot_id, "0b6e2c1e-52d4-4c39-9d5e-3f1a7c0e8b21")
+    record = json.dumps({**json.loads(BEGUN_LINE), "process": process})
+    assert [row["state"] for row in operations(start_with_record(start, record))] == [state]
+
+
 def test_after_a_crash_nothing_is_resumed(start):
     old = start()
     old.host.add(104)
