@@ -460,7 +460,7 @@ def run_rollback(change: Change, name: str) -> Step:
         # every later rollback and start (volume_snapshot_rollback in PVE::Storage::LvmThinPlugin).
         if found := re.search(rf"lvm rollback '(\S+/snap_(\S+)_{name})' error", error.message):
             snapshot, volume = found.groups()
-            change.warn(f"{volume} is removed; its thin pool needs room to create it again")
+            change.warn(f"{volume} is removed; before you create it, check that its pool has room")
             create = f"lvcreate -kn -n {volume} -s {snapshot}"
             change.repairs.append(f"{create} && pct rollback {change.vm_id} {name}")
         raise
@@ -577,7 +577,7 @@ def refuse_unless_it_fits(change: Change, target_name: str | None) -> list[Stora
     """
     ct, known = change.ct, storages()
     needs: dict[str, float] = defaultdict(int)
-    trimmable: dict[str, float] = defaultdict(int)  # the part that may be deleted data
+    trim_gains: dict[str, float] = defaultdict(int)  # at most, if all data were deleted data
     for name, disk in ct.conf.disks.items():
         source = known.get(disk.storage or "")
         target = known.get(target_name) if target_name else source
@@ -586,7 +586,8 @@ def refuse_unless_it_fits(change: Change, target_name: str | None) -> list[Stora
             needs[target.name] += size
             # lvs counts deleted data, but the report of a running container's root disk does not.
             if source.kind == "lvmthin" and not (ct.runs and name == "rootfs"):
-                trimmable[target.name] += size
+                trim_gains[target.name] += size  # the copy is smaller
+                trim_gains[source.name] += size  # and the source's pool has more room
     for name, size in needs.items():
         free = fetch_free_space_or_report(ct.node, known[name])
         if free is None and known[name].kind == "lvmthin":
@@ -594,7 +595,7 @@ def refuse_unless_it_fits(change: Change, target_name: str | None) -> list[Stora
         if free is not None and free <= size:
             room = f"storage '{name}', which has {in_unit(free, GIB)} GB left"
             message = f"VM {ct.vm_id} does not fit on {room}"
-            if size - trimmable[name] < free and not ct.conf.flag("template"):  # that is read-only
+            if free + trim_gains[name] > size and not ct.conf.flag("template"):  # it is read-only
                 message += f"; if it has deleted much data, first run: pct fstrim {ct.vm_id}"
             raise ApiError(409, message)
     return [known[name] for name in needs]

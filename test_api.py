@@ -1672,6 +1672,13 @@ def test_fstrim_is_proposed_only_where_it_can_help(api, settings, free_gb, helps
     assert ("pct fstrim 104" in response.body["error"]) == helps
 
 
+def test_fstrim_is_proposed_if_the_source_has_filled_the_pool_of_its_clone(api):
+    api.host.add(104)
+    api.host.fill_volume("pve/vm-104-disk-0", 64, 60)
+    api.host.fill_pool("pve/data", 100)
+    assert_error(change(api, "clone"), 409, "nothing_done", error=Mentions("pct fstrim 104"))
+
+
 def test_fstrim_is_not_proposed_for_a_source_on_another_kind_of_storage(api):
     api.host.add(104, **ZFS_DISKS)
     api.host.fill_dataset("rpool/data/subvol-104-disk-0", 5, 5)
@@ -3983,7 +3990,7 @@ def test_a_rollback_that_has_lost_a_thin_volume_says_how_to_create_it(
     stderr = f"lvm rollback '{snapshot}' error:   {THIN_POOL_IS_FULL} threshold.\n"
     api.host.inject("rollback", 104, stdout=stdout, stderr=stderr, lock="rollback", **STOPS)
     response = change(api, "rollback", snapshot_name=name)
-    assert_error(response, 409, "incomplete", details=Mentions("vm-104-disk-1", "needs room"))
+    assert_error(response, 409, "incomplete", details=Mentions("vm-104-disk-1", "has room"))
     repair = f"lvcreate -kn -n vm-104-disk-1 -s {snapshot} && pct rollback 104 {name}"
     assert response.body["details"].endswith(f"'proxmox': pct unlock 104; {repair}{start_again}")
 
