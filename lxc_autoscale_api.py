@@ -577,7 +577,7 @@ def refuse_unless_it_fits(change: Change, target_name: str | None) -> list[Stora
     """
     ct, known = change.ct, storages()
     needs: dict[str, float] = defaultdict(int)
-    trim_gains: dict[str, float] = defaultdict(int)  # at most, if all data were deleted data
+    trim_gains: dict[str, float] = defaultdict(int)  # the most that pct fstrim can gain
     for name, disk in ct.conf.disks.items():
         source = known.get(disk.storage or "")
         target = known.get(target_name) if target_name else source
@@ -595,7 +595,8 @@ def refuse_unless_it_fits(change: Change, target_name: str | None) -> list[Stora
         if free is not None and free <= size:
             room = f"storage '{name}', which has {in_unit(free, GIB)} GB left"
             message = f"VM {ct.vm_id} does not fit on {room}"
-            if free + trim_gains[name] > size and not ct.conf.flag("template"):  # it is read-only
+            can_trim = not ct.conf.flag("template")  # its volumes are read-only
+            if can_trim and free + trim_gains[name] > size:
                 message += f"; if it has deleted much data, first run: pct fstrim {ct.vm_id}"
             raise ApiError(409, message)
     return [known[name] for name in needs]
