@@ -595,7 +595,7 @@ def refuse_unless_it_fits(change: Change, target_name: str | None) -> list[Stora
         if free is not None and free <= size:
             room = f"storage '{name}', which has {in_unit(free, GIB)} GB left"
             message = f"VM {ct.vm_id} does not fit on {room}"
-            can_trim = not ct.conf.flag("template")  # its volumes are read-only
+            can_trim = not ct.conf.flag("template")  # a template's volumes are read-only
             if can_trim and free + trim_gains[name] > size:
                 message += f"; if it has deleted much data, first run: pct fstrim {ct.vm_id}"
             raise ApiError(409, message)
@@ -2342,7 +2342,7 @@ def list_containers(tag: str = "", pool: str = "") -> Success[list[ContainerJSON
     `swap_used`, `memory_shared`, the figures of `mountpoints` and, before VE 9, `pressure`.
 
     A parameter that looks like a filter but is none gets 400: a field's name, another endpoint's
-    parameter, or a name that begins with `pool` or `tag` in any case. Other names are ignored.
+    parameter, or a name that begins with `pool` or `tag` (case-insensitive). Others are ignored.
     """
     pools = require_pool(pool).by_id if pool else pools_to_show()
     containers = [
