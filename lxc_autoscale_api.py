@@ -1506,10 +1506,11 @@ class OperationQueue:
         self.schedule()
         records.flush()
 
-    def wait_until_idle(self) -> None:
+    def wait_until_idle(self, has_clients: Callable[[], bool]) -> None:
         """Wait for this process's own changes and clients, however long they take."""
         for _ in attempts(math.inf, TICK_SECONDS):
-            if not any(each.process == self.process or each.waiters for each in self.unfinished()):
+            has_changes = any(each.process == self.process for each in self.unfinished())
+            if not has_changes and not has_clients():
                 break
         records.flush()
 
@@ -4912,6 +4913,11 @@ def connections_in(*phases: Phase) -> list[Connection]:
     return [connection for connection in list(connections) if connection.phase in phases]
 
 
+def is_handling_a_change() -> bool:
+    """Unlike the queue, this also knows of a request that has not been submitted yet."""
+    return any(connection.is_change for connection in connections_in(Phase.HANDLING))
+
+
 class Server(ThreadingHTTPServer):
     """Accepts as many connections as the configuration allows, and enforces their deadlines."""
 
@@ -5039,6 +5045,7 @@ class Connection(BaseRequestHandler):
             self.send(line, self.peer, response, seconds=0, close=True)
             self.drain()
             return False
+        self.is_change = request.method in CHANGE_METHODS
         self.enter(Phase.HANDLING, math.inf)
         response = handle_request(request)
         options = request.headers.get("connection", "").lower()
@@ -5681,7 +5688,7 @@ def serve(path: str) -> int:
     server.server_close()
     for connection in connections_in(Phase.IDLE):
         connection.interrupt()
-    operations.wait_until_idle()
+    operations.wait_until_idle(is_handling_a_change)
     log.info("stopped")
     for _ in attempts(EXIT_SECONDS):
         has_lines = any(file.lines for file in logs)

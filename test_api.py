@@ -5184,6 +5184,23 @@ def test_an_old_daemon_stays_only_for_its_own_changes_and_clients(start):
     wait_for_states(last, ["done"])
 
 
+def test_an_old_daemon_stays_for_a_retry_that_has_not_reached_the_queue(start):
+    api = start(constants={"EXIT_SECONDS": 1, "FILE_SECONDS": 3600})
+    api.host.add(104)
+    assert_success(change(api, "resize", headers=ONCE), GROWN)
+    path = api.host.config_path(104)
+    text = path.read_text()
+    make_hang(path)
+    repeat = api.background(change, api, "resize", headers=ONCE)
+    with open(path, "w") as fifo:  # this returns when the retry begins to read the file
+        api.process.terminate()
+        wait_until(lambda: not api.is_listening())
+        time.sleep(1.5)  # for a daemon that does not wait for its client to exit
+        fifo.write(text)
+    assert_success(repeat.result(), GROWN)
+    assert api.process.wait(60) == 0
+
+
 def test_a_change_of_the_old_daemon_is_unknown_as_soon_as_that_is_killed(start):
     old = start()
     old.host.add(104)
