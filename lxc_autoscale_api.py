@@ -3,7 +3,8 @@
 
 It runs as root, and changes containers only by running Proxmox's own commands: `pct`, and
 `ha-manager` for containers under Proxmox HA. In a cluster it runs them on the container's node, as
-root over SSH, like Proxmox's own tools. To read, it also runs `lvs`, `zfs get`, `df` and `grep`.
+root over SSH, like Proxmox's own tools. To read, it also runs `lvs`, `zfs get`, `df`, `dmesg` and
+`grep`.
 
 To know all that it can do to your host, read as far as "From here on, nothing acts". Everything
 that starts a process, changes a container or writes a file other than a log is above that heading:
@@ -524,6 +525,7 @@ def clone(
     is_linked = source.conf.flag("template") and not full
     targets = [] if is_linked else refuse_unless_it_fits(change, storage)
     with snapshot_if_running(change) as snapshot:
+        old_log = None if is_linked else fetch_kernel_log(change)
         step = change.pct(
             CLONE,
             new_vm_id,
@@ -533,7 +535,11 @@ def clone(
             pool=pool,
             snapname=snapshot,
         )
-        verify_clone(change, new_vm_id, targets, step)  # deleting the snapshot may free space
+        if not is_linked:  # deleting the snapshot first could free space, and hide an overflow
+            verify_copy(change, new_vm_id, targets, old_log, step)
+    if "/etc not present in CT" in step.printed:
+        reason = "either its source has none, or the copy is incomplete"
+        raise ApiError(500, f"The clone {new_vm_id} has no /etc: {reason}", step.printed)
     warn_of_inherited_settings(change, new_vm_id, ip)
     if ip:
         set_address(change, new_vm_id, ip, gateway)
@@ -625,8 +631,21 @@ def fetch_copy_size(ct: Container, disk: str, source: Storage, target: Storage) 
     return reported
 
 
-def verify_clone(change: Change, clone_id: int, targets: list[Storage], step: Step) -> None:
-    """If a thin pool or a file system fills up, pct may exit 0 although files lack their data."""
+def verify_copy(
+    change: Change, clone_id: int, targets: list[Storage], old_log: list[str] | None, step: Step
+) -> None:
+    """If a storage fills up, pct may exit 0 although the clone's files lack their data.
+
+    The kernel's log can be overwritten during a long copy, and free space misses quotas and what
+    has been freed meanwhile. So both are checked.
+    """
+    unchecked = f"The clone {clone_id} was not checked"
+    new_log = fetch_kernel_log(change) or []
+    if old_log is not None and (line := find_failed_write(old_log, new_log)):
+        cause = "the kernel has logged a failed write"
+        raise may_be_corrupt(clone_id, cause, targets, f"{step.printed}\n{line}")
+    if not old_log or old_log[-1] not in new_log:
+        change.warn(f"{unchecked} for failed writes: dmesg did not show the log of the whole copy")
     for storage in targets:
         if storage.kind != "lvmthin" and "path" not in storage.options:
             continue  # ZFS fails with an error, Ceph waits for room, and thick LVM has reserved it
@@ -635,13 +654,46 @@ def verify_clone(change: Change, clone_id: int, targets: list[Storage], step: St
         is_full = f"storage '{storage.name}' is full"
         if free is None:
             tool = "lvs" if storage.kind == "lvmthin" else "df"
-            change.warn(f"The clone {clone_id} was not checked: {tool} did not say if {is_full}")
+            change.warn(f"{unchecked}: {tool} did not say if {is_full}")
         elif free == 0:
-            message = f"The clone {clone_id} may be corrupt, because {is_full}"
-            raise ApiError(500, message, step.printed)
-    if "/etc not present in CT" in step.printed:
-        reason = "either its source has none, or the copy is incomplete"
-        raise ApiError(500, f"The clone {clone_id} has no /etc: {reason}", step.printed)
+            raise may_be_corrupt(clone_id, is_full, [storage], step.printed)
+
+
+def fetch_kernel_log(change: Change) -> list[str] | None:
+    """Return the lines of the kernel's log on a change's node, or None if dmesg fails or hangs."""
+    with suppress(ApiError):
+        step = change.read(run_to_read, change.node, "dmesg", [])
+        return None if step.exit else step.out
+    return None
+
+
+def find_failed_write(old_log: list[str], new_log: list[str]) -> str | None:
+    """Return a new line about a failed write to an ext4 that was mounted since the old log.
+
+    Those that were mounted earlier belong to other containers. A timestamp makes each line unique.
+    """
+    old_lines, devices = set(old_log), set()
+    for line in new_log:
+        if line in old_lines:
+            continue
+        if mounted := re.search(r"EXT4-fs \((\S+)\): mounted filesystem", line):
+            devices.add(mounted[1])
+        # NFS and CIFS take the data into their cache, so often only the journal's flush fails.
+        failed = re.search(r"device (\S+)\): ext4_end_bio|Aborting journal on device (\S+)-", line)
+        if failed and (failed[1] or failed[2]) in devices:
+            return line
+    return None
+
+
+def may_be_corrupt(clone_id: int, cause: str, suspects: list[Storage], evidence: str) -> ApiError:
+    names = " or ".join(f"'{storage.name}'" for storage in suspects)
+    advice = (
+        f"Delete the clone {clone_id}, which has its source's address and onboot setting, and make"
+        f" room on storage {names}. Running containers on that storage may need a restart,"
+        " because their disks may have become read-only."
+    )
+    message = f"The clone {clone_id} may be corrupt, because {cause}"
+    return ApiError(500, message, f"{evidence}\n{advice}")
 
 
 TEMPORARY_SNAPSHOT = "autoscale_clone_"  # and eight random digits

@@ -1930,7 +1930,8 @@ def test_a_clone_of_unknown_size_is_refused_only_by_a_full_file_system(api, avai
 
 def assert_may_be_corrupt(api, response, storage):
     error = Mentions(105, "may be corrupt", f"'{storage}'")
-    assert_error(response, 500, "incomplete", error=error, details=TEXT, data=STOPPED_CLONE)
+    advice = Mentions("delete the clone 105", f"make room on storage '{storage}'.", "read-only")
+    assert_error(response, 500, "incomplete", error=error, details=advice, data=STOPPED_CLONE)
     assert not api.host.is_running(105)
 
 
@@ -1957,6 +1958,13 @@ def test_a_clone_that_fills_a_file_system_is_incomplete(
     assert asked == [(node, ["df", "-B1", "--output=avail", STORAGE_PATHS[storage]])] * 2
 
 
+@table("full", {"the root disk's": "btrfs", "the mount point's": "nas"})
+def test_each_storage_of_a_clone_is_checked(api, full):
+    api.host.add(104, rootfs="btrfs:104/disk.raw,size=8G", mp0="nas:104/data.raw,mp=/srv,size=1G")
+    response = clone_and_meanwhile(api, lambda: api.host.set_available(full, 0))
+    assert_may_be_corrupt(api, response, full)
+
+
 def test_the_storage_local_is_checked_on_a_host_without_storage_cfg(api):
     api.host.add(104, rootfs="local:104/vm-104-disk-0.raw,size=8G")
     (api.host.pve / "storage.cfg").unlink()
@@ -1977,18 +1985,24 @@ def test_the_space_that_the_temporary_snapshot_frees_hides_no_overflow(api):
     assert api.host.snapshots(104) == []
 
 
-def test_a_short_outage_of_the_node_hides_no_overflow(cluster):
+def clone_into_outage(cluster, action):
+    """Like `clone_and_meanwhile`, on node pve4, which is briefly away when the copy has ended."""
     host = cluster.host
     host.add(104, node="pve4")
     with host.hold("clone", 104):
         request = cluster.background(change, cluster, "clone", storage="nas")
         host.wait_until_held("clone", 104)
-        host.set_available("nas", 0, "pve4")
+        action()
         host.inject("ssh", "pve4", stderr=NO_ROUTE + "\n")
         logins = len(host.calls("ssh"))
     wait_until(lambda: len(host.calls("ssh")) > logins + 1)
     host.clear_fault("ssh", "pve4")
-    assert_may_be_corrupt(cluster, request.result(), "nas")
+    return request.result()
+
+
+def test_a_short_outage_of_the_node_hides_no_overflow(cluster):
+    response = clone_into_outage(cluster, lambda: cluster.host.set_available("nas", 0, "pve4"))
+    assert_may_be_corrupt(cluster, response, "nas")
 
 
 @table(
@@ -2041,6 +2055,130 @@ def test_a_dead_storage_holds_up_neither_a_clone_to_another_nor_a_read(start):
     assert waiting.result().status == 200
 
 
+def ext4_mounted(device, how="b7ba420a-5e3d-412f-b6fb-6529b17a33c9 r/w with"):
+    return f"EXT4-fs ({device}): mounted filesystem {how} ordered data mode. Quota mode: none."
+
+
+def ext4_lost_data(device):
+    error = "I/O error 3 writing to inode 56 starting block 56128)"
+    return f"EXT4-fs warning (device {device}): ext4_end_bio:747: {error}"
+
+
+def ext4_lost_journal(device):
+    return f"Aborting journal on device {device}-8."
+
+
+FAILED_COPY = [ext4_mounted("loop1"), ext4_lost_data("loop1")]
+
+
+def assert_write_failed(api, response, line, *facts):
+    error = Mentions(105, "may be corrupt", "failed write")
+    details = Mentions(line, "delete the clone 105", "make room", "read-only", *facts)
+    assert_error(response, 500, "incomplete", error=error, details=details, data=STOPPED_CLONE)
+    assert not api.host.is_running(105)
+
+
+@on_both_nodes
+@table(
+    "lines",
+    {
+        "data": FAILED_COPY,
+        "the journal": [ext4_mounted("loop12"), ext4_lost_journal("loop12")],
+        "a thin volume": [ext4_mounted("dm-7"), ext4_lost_journal("dm-7")],
+        "an older kernel": [ext4_mounted("loop1", "with"), ext4_lost_data("loop1")],
+        "one of two disks": [*map(ext4_mounted, ["loop1", "loop2"]), ext4_lost_data("loop1")],
+    },
+)
+def test_a_clone_is_incomplete_if_the_kernel_logs_a_failed_write(cluster, node, lines):
+    host = cluster.host
+    host.add(104, node=node, mp0="nas:104/data.raw,mp=/srv,size=1G")
+    host.log_in_kernel(*lines, node=node)  # an earlier clone has failed in the same way
+    response = clone_and_meanwhile(cluster, lambda: host.log_in_kernel(*lines, node=node))
+    assert_write_failed(cluster, response, lines[-1], "'nas' or 'local-lvm'")
+    assert [(call.node, call.argv) for call in host.calls("dmesg")] == [(node, ["dmesg"])] * 2
+
+
+@table(
+    "before, during",
+    {
+        "an earlier clone on the same device": (FAILED_COPY, [ext4_mounted("loop1")]),
+        "a running neighbour": (
+            [ext4_mounted("loop11")],
+            [ext4_mounted("loop1"), ext4_lost_data("loop11"), ext4_lost_journal("loop11")],
+        ),
+        "the device's previous user": ([], [ext4_lost_data("loop1"), ext4_mounted("loop1")]),
+        "a neighbour is remounted": (
+            [], ["EXT4-fs (loop1): re-mounted. Quota mode: none.", ext4_lost_data("loop1")]
+        ),
+        "a harmless warning": (
+            [],
+            [
+                ext4_mounted("loop1"),
+                "EXT4-fs warning (device loop1): ext4_multi_mount_protect:323: MMP interval 42",
+            ],
+        ),
+    },
+)  # fmt: skip
+def test_a_clone_is_not_blamed_for_other_lines_of_the_kernel(api, before, during):
+    api.host.add(104)
+    api.host.log_in_kernel(*before)
+    response = clone_and_meanwhile(api, lambda: api.host.log_in_kernel(*during))
+    assert_success(response, CLONED, STARTED_CLONE)
+
+
+UNCHECKED_WRITES = {**STARTED_CLONE, "warnings": [Mentions(105, "not checked", "dmesg")]}
+DMESG_FAILS = {"exit_status": 1, "stderr": "dmesg: read kernel buffer failed\n"}
+
+
+def test_a_clone_does_not_pass_as_checked_if_the_kernels_log_is_overwritten(api):
+    api.host.add(104)
+    response = clone_and_meanwhile(api, lambda: api.host.log_in_kernel("audit", overwrite=True))
+    assert_success(response, CLONED, UNCHECKED_WRITES)
+
+
+@table("was_empty", {"it is overwritten": False, "it was empty": True})
+def test_a_failed_write_counts_also_without_the_older_log(api, was_empty):
+    api.host.add(104)
+    api.host.log_in_kernel(overwrite=was_empty)
+    overwrite = functools.partial(api.host.log_in_kernel, *FAILED_COPY, overwrite=True)
+    assert_write_failed(api, clone_and_meanwhile(api, overwrite), FAILED_COPY[-1])
+
+
+def test_if_dmesg_fails_before_a_copy_old_failures_are_only_a_warning(api):
+    api.host.add(104)
+    api.host.log_in_kernel(*FAILED_COPY)
+    api.host.inject("dmesg", "all", **DMESG_FAILS)
+    response = clone_and_meanwhile(api, lambda: api.host.clear_fault("dmesg", "all"))
+    assert_success(response, CLONED, UNCHECKED_WRITES)
+
+
+def test_a_clone_does_not_pass_as_checked_if_dmesg_fails_afterwards(api):
+    api.host.add(104)
+    response = clone_and_meanwhile(api, lambda: api.host.inject("dmesg", "all", **DMESG_FAILS))
+    assert_success(response, CLONED, UNCHECKED_WRITES)
+
+
+def test_a_clone_does_not_pass_as_checked_if_dmesg_hangs(start):
+    api = start(proxmox={"read_timeout_seconds": 1}, constants={"OUTAGE_SECONDS": 0})
+    api.host.add(104, rootfs="ceph:vm-104-disk-0,size=8G")
+    with api.host.hold("dmesg", "all"):
+        assert_success(change(api, "clone"), CLONED, UNCHECKED_WRITES)
+
+
+def test_a_full_storage_is_noticed_without_dmesg(api):
+    api.host.add(104)
+    api.host.inject("dmesg", "all", **DMESG_FAILS)
+    response = clone_and_meanwhile(api, lambda: api.host.set_available("nas", 0), storage="nas")
+    assert_may_be_corrupt(api, response, "nas")
+
+
+def test_a_short_outage_of_the_node_hides_no_failed_write(cluster):
+    response = clone_into_outage(
+        cluster, lambda: cluster.host.log_in_kernel(*FAILED_COPY, node="pve4")
+    )
+    assert_write_failed(cluster, response, FAILED_COPY[-1])
+
+
 def test_a_clone_without_etc_is_an_error_that_blames_no_storage(api):
     api.host.add(104)
     stdout = "WARNING: /etc not present in CT, is the rootfs mounted?\n"
@@ -2055,6 +2193,7 @@ def test_a_linked_clone_needs_no_room(api):
     api.host.add(104, template=1)
     api.host.fill_pool("pve/data", 99.99)
     assert_success(change(api, "clone"), CLONED, STARTED_CLONE)
+    assert api.host.calls("dmesg") == []
 
 
 # Read endpoints

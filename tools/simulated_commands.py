@@ -1,4 +1,4 @@
-"""The commands of a simulated Proxmox VE host: pct, ha-manager, lvs, zfs, df and ssh.
+"""The commands of a simulated Proxmox VE host: pct, ha-manager, lvs, zfs, df, dmesg and ssh.
 
 Each command is a script in the host's `bin` directory. All state is in files below the host's
 directory, which `simulated_host.Host` creates and describes.
@@ -674,7 +674,7 @@ def end_with(fault):
     return fault["exit_status"]
 
 
-# zfs and df
+# zfs, df and dmesg
 
 
 def zfs(arguments):
@@ -701,6 +701,18 @@ def df(arguments):
     if not sizes:
         raise CommandError(f"df: {path}: No such file or directory", 1)
     print(f"{'Avail':>12}\n{sizes['available']:>12}")
+    return 0
+
+
+def dmesg(arguments):
+    """Print the node's kernel log; see `Host.log_in_kernel`."""
+    log_call()
+    if arguments:
+        raise CommandError(f"not simulated: dmesg {' '.join(arguments)}", 1)
+    wait_while_held("dmesg", "all")
+    if fault := injected_fault("dmesg", "all"):
+        return end_with(fault)
+    print(read_file(f"{ROOT}/state/kernel.{this_node()}"), end="")
     return 0
 
 
@@ -767,7 +779,15 @@ def ssh(arguments):
     return end_with(fault)
 
 
-COMMANDS = {"pct": pct, "ha-manager": ha_manager, "lvs": lvs, "zfs": zfs, "df": df, "ssh": ssh}
+COMMANDS = {
+    "pct": pct,
+    "ha-manager": ha_manager,
+    "lvs": lvs,
+    "zfs": zfs,
+    "df": df,
+    "dmesg": dmesg,
+    "ssh": ssh,
+}
 
 
 def main():

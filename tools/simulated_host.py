@@ -13,7 +13,7 @@ The directory contains:
     calls       a log of the commands that were started
     faults/     failures that a test has injected
     holds/      commands that a test is holding
-    state/      thin pools, ZFS datasets, file systems, resource pools and HA services
+    state/      thin pools, ZFS datasets, file systems, kernel logs, resource pools and HA services
 """
 
 import contextlib
@@ -149,6 +149,7 @@ class Host:
         self.name = nodes[0] if nodes else "proxmox"
         self.addresses = {node: f"192.0.2.{11 + i}" for i, node in enumerate(nodes)}
         self.serial_numbers = itertools.count(1)
+        self.kernel_seconds = itertools.count()
 
         for name in ("addresses", "bin", "lib", "locks", "records", "spare", "tmp"):
             (self.directory / name).mkdir(parents=True)
@@ -183,6 +184,7 @@ class Host:
         (self.directory / "swappiness").write_text("60\n")
         for node in self.nodes or [self.name]:
             self.add_node_directory(node)
+            self.log_in_kernel("Linux version 6.14.8-2-pve", node=node)
             for pool in THIN_POOLS:
                 self.fill_pool(pool, 12.5, node=node)
             for storage in STORAGE_PATHS:
@@ -393,6 +395,13 @@ class Host:
         path = self.directory / f"state/{kind}.{node or self.name}.{name.replace('/', '.')}"
         commands.write_record(path, {} if available is None else {"available": available})
 
+    def log_in_kernel(self, *lines, node=None, overwrite=False):
+        """Add lines to a node's kernel log. With `overwrite`, they push all older ones out."""
+        path = self.directory / f"state/kernel.{node or self.name}"
+        older = "" if overwrite else commands.read_file(path, "")
+        stamped = (f"[{next(self.kernel_seconds):12.6f}] {line}\n" for line in lines)
+        write_file(path, older + "".join(stamped))
+
     def report_storage(self, storage, total, used, node=None, version=9, age=0):
         """Broadcast a storage's size and usage in bytes."""
         kind = "pve-storage-9.0" if version >= 9 else "pve2-storage"
@@ -455,9 +464,9 @@ class Host:
         """Make a command print this output and exit with this status, until `clear_fault`.
 
         `command` and `target` are a pct command and a container id, ("ssh", node),
-        ("list", "all") or ("lvs", "all"). A negative exit status is a signal. The command does its
-        normal work first only if `works` is true. `lock` and `running` are the state in which it
-        leaves the container. With ("ha-start", id), HA fails to start a container and gives up.
+        or "list", "lvs" or "dmesg" with "all". A negative exit status is a signal. The command does
+        its normal work first only if `works` is true. `lock` and `running` are the state in which
+        it leaves the container. With ("ha-start", id), HA fails to start a container and gives up.
         With ("clone-setup", id), a clone fails after the copy, and pct removes it.
         """
         fault = {
