@@ -2312,9 +2312,24 @@ def fetch_free_space(node: Node, storage: Storage) -> float | None:
     if storage.kind == "zfspool":
         return fetch_zfs_size(node, storage.options.get("pool", ""), "available")
     if "path" in storage.options:  # a directory, NFS, CIFS or btrfs
-        free = fetch_number(node, "df", ["-B1", "--output=avail", storage.options["path"]])
-        return 0 if free is not None and free < MIN_AVAILABLE else free
+        return fetch_space_at_path(node, storage)
     return None
+
+
+def fetch_space_at_path(node: Node, storage: Storage) -> int | None:
+    """Return the bytes that df calls available, unless it does not measure the storage."""
+    line = fetch_last_line(
+        node, "df", ["-B1", "--output=size,avail,target", storage.options["path"]]
+    )
+    found = re.fullmatch(r"(\d+) +(\d+) +(/.*)", line)
+    if not found or int(found[1]) == 0:  # a FUSE file system may report 0 of 0 bytes
+        return None
+    available, mount_point = int(found[2]), found[3]
+    # is_mountpoint is a boolean or a path (parse_is_mountpoint in PVE::Storage::DirPlugin).
+    needs_mount = BOOLEANS.get(storage.options.get("is_mountpoint", "no").lower(), True)
+    if mount_point == "/" and (needs_mount or storage.kind not in ("dir", "btrfs")):
+        return None  # the storage is not mounted, or its plugin keeps the volumes elsewhere
+    return available if available >= MIN_AVAILABLE else 0
 
 
 def fetch_free_space_or_report(node: Node, storage: Storage) -> float | None:
@@ -2323,15 +2338,15 @@ def fetch_free_space_or_report(node: Node, storage: Storage) -> float | None:
 
 
 def fetch_zfs_size(node: Node, dataset: str, zfs_property: str) -> int | None:
-    return fetch_number(node, "zfs get", ["-Hp", "-o", "value", zfs_property, dataset])
+    return to_int(fetch_last_line(node, "zfs get", ["-Hp", "-o", "value", zfs_property, dataset]))
 
 
-def fetch_number(node: Node, name: str, arguments: list[str]) -> int | None:
-    """Return the number that a command prints on its last line, or None if it fails or hangs."""
+def fetch_last_line(node: Node, name: str, arguments: list[str]) -> str:
+    """Return the last line that a command prints, which is empty if it fails or hangs."""
     with suppress(ApiError):
         lines = run_to_read(node, name, arguments).out
-        return to_int(lines[-1]) if lines else None
-    return None
+        return lines[-1] if lines else ""
+    return ""
 
 
 last_health = -math.inf, Response(503, b"", {})

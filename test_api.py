@@ -1955,7 +1955,8 @@ def test_a_clone_that_fills_a_file_system_is_incomplete(
     )
     assert_may_be_corrupt(cluster, response, storage)
     asked = [(call.node, call.argv) for call in cluster.host.calls("df")]
-    assert asked == [(node, ["df", "-B1", "--output=avail", STORAGE_PATHS[storage]])] * 2
+    command = ["df", "-B1", "--output=size,avail,target", STORAGE_PATHS[storage]]
+    assert asked == [(node, command)] * 2
 
 
 @table("full", {"the root disk's": "btrfs", "the mount point's": "nas"})
@@ -2033,6 +2034,40 @@ def test_a_clone_does_not_pass_as_checked_if_df_fails(api):
     api.host.set_available("nas", None)
     api.host.report_storage("nas", 100 * GIB, GIB)
     assert_success(change(api, "clone", storage="nas"), CLONED, UNCHECKED_ON_NFS)
+
+
+@table(
+    "kind, options, figures, is_believed",
+    {
+        "a directory on the root disk": ("dir", "", {"mount_point": "/"}, True),
+        "btrfs as the root disk": ("btrfs", "", {"mount_point": "/"}, True),
+        "is_mountpoint is off": ("dir", "is_mountpoint No", {"mount_point": "/"}, True),
+        "a disk that is mounted": ("dir", "is_mountpoint 1", {}, True),
+        "a mount point with spaces": ("dir", "is_mountpoint 1", {"mount_point": "/a 1 /"}, True),
+        "a share that is mounted": ("cifs", "", {}, True),
+        "a disk that is absent": ("dir", "is_mountpoint 1", {"mount_point": "/"}, False),
+        "its mount point is named": ("btrfs", "is_mountpoint /mnt", {"mount_point": "/"}, False),
+        "a plugin that does not use its path": ("joviandss", "", {"mount_point": "/"}, False),
+        "0 of 0 bytes": ("dir", "", {"size": 0}, False),
+    },
+)
+def test_df_counts_only_where_it_measures_the_storage(api, kind, options, figures, is_believed):
+    api.host.add(104, rootfs="nas:104/vm-104-disk-0.raw,size=8G")
+    write_file(api.host.pve / "storage.cfg", f"{kind}: nas\n\tpath /mnt/pve/nas\n\t{options}\n")
+    api.host.set_available("nas", 0, **figures)
+    if is_believed:
+        assert_fits(api, False)
+    else:
+        assert_success(change(api, "clone"), CLONED, UNCHECKED_ON_NFS)
+
+
+def test_a_clone_to_a_share_that_is_away_does_not_blame_the_root_disk(api):
+    add_clone_source(api.host, "proxmox")
+    api.host.set_available("nas", 3 * GIB, mount_point="/")
+    stderr = "clone failed: storage 'nas' is not online"
+    api.host.inject("clone", 104, stderr=stderr + "\n")
+    response = change(api, "clone", storage="nas")
+    assert_error(response, 503, "nothing_done", error=stderr, details=stderr)
 
 
 def test_a_clone_does_not_pass_as_checked_if_df_hangs(start):

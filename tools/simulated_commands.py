@@ -691,16 +691,17 @@ def zfs(arguments):
 
 
 def df(arguments):
-    """Print the bytes that are available at a storage's path; see `Host.set_available`."""
+    """Print the figures of the file system at a storage's path; see `Host.set_available`."""
     log_call()
     *options, path = arguments
-    if options != ["-B1", "--output=avail"]:
+    if options != ["-B1", "--output=size,avail,target"]:
         raise CommandError(f"not simulated: df {' '.join(arguments)}", 1)
     wait_while_held("df", os.path.basename(path))
     sizes = read_record(f"{ROOT}/state/path.{this_node()}.{path.replace('/', '.')}")
     if not sizes:
         raise CommandError(f"df: {path}: No such file or directory", 1)
-    print(f"{'Avail':>12}\n{sizes['available']:>12}")
+    print(f"{'1B-blocks':>13} {'Avail':>12} Mounted on")
+    print(f"{sizes['size']:>13} {sizes['available']:>12} {sizes['mount_point'] or path}")
     return 0
 
 

@@ -386,14 +386,18 @@ class Host:
         sizes = {"referenced": stored_gb * GIB, "logicalreferenced": logical_gb * GIB}
         commands.write_record(path, sizes)
 
-    def set_available(self, storage, available, node=None):
-        """Set the bytes that df or zfs calls available on a storage. With None, they fail."""
+    def set_available(self, storage, available, node=None, size=100 * GIB, mount_point=None):
+        """Set the bytes that df or zfs calls available on a storage. With None, they fail.
+
+        df also prints the size and the mount point, which is by default the storage's path.
+        """
         if storage == "local-zfs":
             kind, name = "dataset", "rpool/data"
         else:
             kind, name = "path", STORAGE_PATHS[storage]
         path = self.directory / f"state/{kind}.{node or self.name}.{name.replace('/', '.')}"
-        commands.write_record(path, {} if available is None else {"available": available})
+        figures = {"available": available, "size": size, "mount_point": mount_point}
+        commands.write_record(path, {} if available is None else figures)
 
     def log_in_kernel(self, *lines, node=None, overwrite=False):
         """Add lines to a node's kernel log. With `overwrite`, they push all older ones out."""
