@@ -459,10 +459,12 @@ def run_rollback(change: Change, name: str) -> Step:
     except ApiError as error:
         # LVM-thin removes a volume, and then creates it from the snapshot. If that fails, so does
         # every later rollback and start (volume_snapshot_rollback in PVE::Storage::LvmThinPlugin).
-        if found := re.search(rf"lvm rollback '(\S+/snap_(\S+)_{name})' error", error.message):
-            snapshot, volume = found.groups()
+        first = re.search(rf"lvm rollback '(\S+)/snap_(\S+)_{name}' error", error.message)
+        later = re.search(r"lvremove '(\S+)/(\S+)' error: +Failed to find logical", error.message)
+        if found := first or later:
+            group, volume = found.groups()
             change.warn(f"{volume} is removed; before you create it, check that its pool has room")
-            create = f"lvcreate -kn -n {volume} -s {snapshot}"
+            create = f"lvcreate -kn -n {volume} -s {group}/snap_{volume}_{name}"
             change.repairs.append(f"{create} && pct rollback {change.vm_id} {name}")
         raise
 
@@ -583,28 +585,21 @@ def refuse_unless_it_fits(change: Change, target_name: str | None) -> list[Stora
     """
     ct, known = change.ct, storages()
     needs: dict[str, float] = defaultdict(int)
-    trim_gains: dict[str, float] = defaultdict(int)  # the most that pct fstrim can gain
+    hint = ""
     for name, disk in ct.conf.disks.items():
         source = known.get(disk.storage or "")
         target = known.get(target_name) if target_name else source
         if source and target:  # otherwise pct refuses the clone
-            size = fetch_copy_size(ct, name, source, target)
-            needs[target.name] += size
-            # lvs counts deleted data, but the report of a running container's root disk does not.
-            if source.kind == "lvmthin" and not (ct.runs and name == "rootfs"):
-                trim_gains[target.name] += size  # the copy is smaller
-                trim_gains[source.name] += size  # and the source's pool has more room
+            needs[target.name] += fetch_copy_size(ct, name, source, target)
+            if source.kind == "lvmthin" and not ct.conf.flag("template"):  # which is read-only
+                hint = f"; if it has deleted much data, first run: pct fstrim {ct.vm_id}"
     for name, size in needs.items():
         free = fetch_free_space_or_report(ct.node, known[name])
         if free is None and known[name].kind == "lvmthin":
             change.warn(f"Could not check with lvs whether the clone fits on storage '{name}'")
         if free is not None and free <= size:
             room = f"storage '{name}', which has {in_unit(free, GIB)} GB left"
-            message = f"VM {ct.vm_id} does not fit on {room}"
-            can_trim = not ct.conf.flag("template")  # a template's volumes are read-only
-            if can_trim and free + trim_gains[name] > size:
-                message += f"; if it has deleted much data, first run: pct fstrim {ct.vm_id}"
-            raise ApiError(409, message)
+            raise ApiError(409, f"VM {ct.vm_id} does not fit on {room}{hint}")
     return [known[name] for name in needs]
 
 
@@ -1185,7 +1180,7 @@ class Change:
         sentences = []
         if CLONE in failed and self.may_have_cloned():
             (clone_id,) = self.before.keys() - {self.vm_id}
-            sentences.append(f"Check the storage: {stray_volumes(clone_id)}.")
+            sentences.append(f"The storage may be too full, and {stray_volumes(clone_id)}.")
         if now and not unlocks:  # only a deletion works on volumes without leaving its lock
             failed = [command for command in failed if command.name == DESTROY.name]
         sentences += [command.aftermath for command in failed]

@@ -1652,28 +1652,29 @@ def test_lvs_tells_the_usage_of_volumes_without_a_report(
 
 # The root disk uses 5 GB and the mount point 3 GB. Only the pool of the target is nearly full.
 @table(
-    "settings, free_gb, helps",
+    "settings, is_proposed",
     {
-        "a stopped container": ({}, 4, True),
-        "a template": ({"template": 1}, 4, False),
-        "a running container whose root disk is too large": ({"running": True}, 4, False),
-        "a running container whose root disk fits": ({"running": True}, 6, True),
-        "the target is full": ({}, 0, False),
+        "a stopped container": ({}, True),
+        "a template": ({"template": 1}, False),
+        "a running container": ({"running": True}, True),
+        "not all disks are thin": ({"mp1": "nas:104/data.raw,mp=/opt,size=1G"}, True),
     },
 )
-def test_fstrim_is_proposed_only_where_it_can_help(api, settings, free_gb, helps):
+def test_fstrim_is_proposed_for_a_thin_source_but_no_template(api, settings, is_proposed):
     api.host.add(104, mp0="local-lvm:vm-104-disk-1,mp=/srv,size=8G", **settings)
     api.host.report_container(104, disk=5 * GIB if "running" in settings else 0)
     api.host.fill_volume("pve/vm-104-disk-0", 8, 5)
     api.host.fill_volume("pve/vm-104-disk-1", 8, 3)
-    api.host.fill_pool("other/more", 100 - free_gb)
+    api.host.fill_pool("other/more", 96)
     response = change(api, "clone", storage="second", full=True)
     assert_error(response, 409, "nothing_done", error=Mentions("does not fit"))
-    assert ("pct fstrim 104" in response.body["error"]) == helps
+    assert ("pct fstrim 104" in response.body["error"]) == is_proposed
 
 
-def test_fstrim_is_proposed_if_the_source_has_filled_the_pool_of_its_clone(api):
-    api.host.add(104)
+@table("running", {"stopped": False, "running": True})
+def test_fstrim_is_proposed_if_the_source_has_filled_the_pool_of_its_clone(api, running):
+    api.host.add(104, running=running)
+    api.host.report_container(104, disk=5 * GIB if running else 0)
     api.host.fill_volume("pve/vm-104-disk-0", 64, 60)
     api.host.fill_pool("pve/data", 100)
     assert_error(change(api, "clone"), 409, "nothing_done", error=Mentions("pct fstrim 104"))
@@ -4169,6 +4170,22 @@ def test_a_rollback_that_has_lost_a_thin_volume_says_how_to_create_it(
     assert response.body["details"].endswith(f"'proxmox': pct unlock 104; {repair}{start_again}")
 
 
+@table(
+    "reason, is_lost",
+    {
+        "it is lost": ('Failed to find logical volume "pve/vm-104-disk-0"', True),
+        "it is in use": ("Logical volume pve/vm-104-disk-0 contains a filesystem in use.", False),
+    },
+)
+def test_a_later_rollback_also_says_how_to_create_a_lost_thin_volume(api, reason, is_lost):
+    api.host.add(104, snapshots=["old"])
+    stderr = f"lvremove 'pve/vm-104-disk-0' error:   {reason}\n"
+    api.host.inject("rollback", 104, stderr=stderr, lock="rollback")
+    repair = "; lvcreate -kn -n vm-104-disk-0 -s pve/snap_vm-104-disk-0_old && pct rollback 104 old"
+    details = change(api, "rollback").body["details"]
+    assert details.endswith("'proxmox': pct unlock 104" + (repair if is_lost else ""))
+
+
 def test_a_rollback_on_a_full_thin_pool_is_tried(api):
     """It works if the container has filled the pool itself."""
     api.host.add(104, snapshots=["old"])
@@ -4194,6 +4211,16 @@ def test_a_copy_that_fails_may_leave_a_volume(api, command, vm_id, fault, is_tol
     api.host.add(104)
     api.host.inject(command, vm_id, **fault)
     assert (change(api, "clone").body["details"] == STRAY_VOLUME) == is_told
+
+
+def test_a_copy_that_fails_may_have_filled_its_storage(api):
+    """pct cleans up, so the storage has room again, and the error does not name the cause."""
+    api.host.add(104)
+    reason = "mount: /var/lib/lxc/105/rootfs: can't read superblock on /dev/loop16."
+    stderr = "clone failed: command 'mount /dev/loop16 /var/lib/lxc/105' failed: exit code 32\n"
+    api.host.inject("clone", 104, stdout=reason + "\n", stderr=stderr)
+    response = change(api, "clone", storage="nas")
+    assert_error(response, 500, "incomplete", error=reason, details=Mentions("may be too full"))
 
 
 @table("stays, is_advised", {"pct has removed it": (False, True), "it exists": (True, False)})
