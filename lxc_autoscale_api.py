@@ -2404,8 +2404,9 @@ def list_containers(tag: str = "", pool: str = "") -> Success[list[ContainerJSON
     The fields are those of the status. Usage is from reports up to 10 s old, which lack
     `swap_used`, `memory_shared`, the figures of `mountpoints` and, before VE 9, `pressure`.
 
-    A parameter that looks like a filter but is none gets 400: a field's name, another endpoint's
-    parameter, or a name that begins with `pool` or `tag` (case-insensitive). Others are ignored.
+    A parameter that looks like a filter but is none gets 400: `vmid`, a field's name, or a name
+    that begins with `pool` or `tag`, all in upper or lower case. So does another endpoint's
+    parameter that has a value. Others are ignored.
     """
     pools = require_pool(pool).by_id if pool else pools_to_show()
     containers = [
@@ -4396,7 +4397,8 @@ def sent_parameters(route: Endpoint, request: Request) -> list[tuple[str, Any]]:
 
 def looks_like_a_filter(name: str) -> bool:
     """If the list ignored such a name, a script would go on to act on every container."""
-    return name.lower().startswith(("pool", "tag")) or name in ContainerJSON.__annotations__
+    name = name.lower()
+    return name.startswith(("pool", "tag")) or name in (*ContainerJSON.__annotations__, "vmid")
 
 
 JSON_HINT = 'the body must be an object such as {"vm_id": 104}'

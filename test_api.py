@@ -3490,6 +3490,7 @@ def test_the_list_is_filtered_and_refuses_what_only_looks_like_a_filter(pools):
         **dict.fromkeys(["tag=", "tag", "pool=", "tag=a,b", "tag=www&tag=prod"], 400),
         **dict.fromkeys(["tags=www", "name=", "status=running", "node=pve", "cores=2"], 400),
         **dict.fromkeys(["pools=web", "Tag=www", "POOL=db", "pool_name=db", "poolid=db"], 400),
+        **dict.fromkeys(["vmid=104", "VMID=104", "Status=running", "VM_ID=104", "Name="], 400),
         **dict.fromkeys(["tag[]=www", "pool=db&Tags="], 400),
         **dict.fromkeys(["page=1", "snapshot_name=", f"api_key={KEY}"], everything),
         **dict.fromkeys(["stage=1", "spool=1", "_=1766755200"], everything),
