@@ -85,7 +85,7 @@ from typing import (
 )
 from urllib.parse import parse_qsl, unquote
 
-VERSION = "1.6.1"
+VERSION = "1.6.2"
 CONFIG_PATH = "/etc/lxc_autoscale_ml/lxc_autoscale_api.yaml"
 SAMPLE_KEY = "your-secret-api-key"
 
@@ -4682,11 +4682,14 @@ CHANGE_HEADERS = {
     "Prefer": "With respond-async, the response is 202 as soon as the request is valid.",
     "Idempotency-Key": "A unique string. A repeated request gets the result of the first one.",
 }
-OVERVIEW = """An unknown parameter is an error, except for the list of containers (see there) and
-for endpoints without parameters. An optional parameter that is null counts as not sent.
-Integers and booleans may be strings. A DELETE may have its parameters in a JSON body. HEAD and
-OPTIONS work too. `lxc_id` and `container_id` stand for `vm_id`, `new_lxc_id` for `new_vm_id`, and
-`new_lxc_name` and `hostname` for `new_vm_name`, in which _ becomes -.
+OVERVIEW = """An unknown parameter is an error, but the list of containers has its own rule (see
+there), and `/`, `/health/check` and `/metrics` ignore every query. Other endpoints without
+parameters refuse only a value for another endpoint's parameter, except `tag` and `pool`.
+
+An optional parameter that is null counts as not sent. Integers and booleans may be strings. A
+DELETE may have its parameters in a JSON body. HEAD and OPTIONS work too. `lxc_id` and
+`container_id` stand for `vm_id`, `new_lxc_id` for `new_vm_id`, and `new_lxc_name` and `hostname`
+for `new_vm_name`, in which _ becomes -.
 
 An API key may be read-only, or confined to a resource pool. Such a pool key reaches only the
 containers in its pool and sees only its pool's operations, and its clones join the pool.
