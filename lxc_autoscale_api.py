@@ -527,7 +527,7 @@ def clone(
     is_linked = source.conf.flag("template") and not full
     targets = [] if is_linked else refuse_unless_it_fits(change, storage)
     with snapshot_if_running(change) as snapshot:
-        old_log = None if is_linked else fetch_kernel_log(change)
+        old_log = None if is_linked else fetch_lines(change.node, "dmesg", [])
         step = change.pct(
             CLONE,
             new_vm_id,
@@ -635,7 +635,8 @@ def verify_copy(
     has been freed meanwhile. So both are checked.
     """
     unchecked = f"The clone {clone_id} was not checked"
-    new_log = fetch_kernel_log(change) or []
+    node = change.fetch_now(clone_id).node  # this waits out an outage of the node
+    new_log = fetch_lines(node, "dmesg", []) or []
     if old_log is not None and (line := find_failed_write(old_log, new_log)):
         cause = "the kernel has logged a failed write"
         raise may_be_corrupt(clone_id, cause, targets, f"{step.printed}\n{line}")
@@ -644,7 +645,6 @@ def verify_copy(
     for storage in targets:
         if storage.kind != "lvmthin" and "path" not in storage.options:
             continue  # ZFS fails with an error, Ceph waits for room, and thick LVM has reserved it
-        node = change.fetch_now(clone_id).node  # this waits out an outage of the node
         free = change.read(fetch_free_space, node, storage)  # a report may predate the copy
         is_full = f"storage '{storage.name}' is full"
         if free is None:
@@ -652,14 +652,6 @@ def verify_copy(
             change.warn(f"{unchecked}: {tool} did not say if {is_full}")
         elif free == 0:
             raise may_be_corrupt(clone_id, is_full, [storage], step.printed)
-
-
-def fetch_kernel_log(change: Change) -> list[str] | None:
-    """Return the lines of the kernel's log on a change's node, or None if dmesg fails or hangs."""
-    with suppress(ApiError):
-        step = change.read(run_to_read, change.node, "dmesg", [])
-        return None if step.exit else step.out
-    return None
 
 
 def find_failed_write(old_log: list[str], new_log: list[str]) -> str | None:
@@ -2313,10 +2305,8 @@ def fetch_free_space(node: Node, storage: Storage) -> float | None:
 
 def fetch_space_at_path(node: Node, storage: Storage) -> int | None:
     """Return the bytes that df calls available, unless it does not measure the storage."""
-    line = fetch_last_line(
-        node, "df", ["-B1", "--output=size,avail,target", storage.options["path"]]
-    )
-    found = re.fullmatch(r"(\d+) +(\d+) +(/.*)", line)
+    lines = fetch_lines(node, "df", ["-B1", "--output=size,avail,target", storage.options["path"]])
+    found = re.fullmatch(r"(\d+) +(\d+) +(/.*)", lines[-1]) if lines else None
     if not found or int(found[1]) == 0:  # a FUSE file system may report 0 of 0 bytes
         return None
     available, mount_point = int(found[2]), found[3]
@@ -2333,15 +2323,16 @@ def fetch_free_space_or_report(node: Node, storage: Storage) -> float | None:
 
 
 def fetch_zfs_size(node: Node, dataset: str, zfs_property: str) -> int | None:
-    return to_int(fetch_last_line(node, "zfs get", ["-Hp", "-o", "value", zfs_property, dataset]))
+    lines = fetch_lines(node, "zfs get", ["-Hp", "-o", "value", zfs_property, dataset])
+    return to_int(lines[-1]) if lines else None
 
 
-def fetch_last_line(node: Node, name: str, arguments: list[str]) -> str:
-    """Return the last line that a command prints, which is empty if it fails or hangs."""
+def fetch_lines(node: Node, name: str, arguments: list[str]) -> list[str] | None:
+    """Return the lines that a command prints, or None if it fails or hangs."""
     with suppress(ApiError):
-        lines = run_to_read(node, name, arguments).out
-        return lines[-1] if lines else ""
-    return ""
+        step = run_to_read(node, name, arguments)
+        return None if step.exit else step.out
+    return None
 
 
 last_health = -math.inf, Response(503, b"", {})

@@ -2075,7 +2075,10 @@ def test_a_clone_does_not_pass_as_checked_if_df_hangs(start):
     api = start(proxmox={"read_timeout_seconds": 1})
     api.host.add(104, rootfs="nas:104/vm-104-disk-0.raw,size=8G")
     with api.host.hold("df", "nas"):
-        assert_success(change(api, "clone"), CLONED, UNCHECKED_ON_NFS)
+        response = change(api, "clone")
+    assert_success(response, CLONED, {**STARTED_CLONE, "warnings": ANY})
+    # On a busy machine, dmesg may miss the short timeout too, and its warning comes first.
+    assert response.body["data"]["warnings"][-1:] == UNCHECKED_ON_NFS["warnings"]
 
 
 def test_a_dead_storage_holds_up_neither_a_clone_to_another_nor_a_read(start):
@@ -2195,7 +2198,7 @@ def test_a_clone_does_not_pass_as_checked_if_dmesg_fails_afterwards(api):
 
 
 def test_a_clone_does_not_pass_as_checked_if_dmesg_hangs(start):
-    api = start(proxmox={"read_timeout_seconds": 1}, constants={"OUTAGE_SECONDS": 0})
+    api = start(proxmox={"read_timeout_seconds": 1})
     api.host.add(104, rootfs="ceph:vm-104-disk-0,size=8G")
     with api.host.hold("dmesg", "all"):
         assert_success(change(api, "clone"), CLONED, UNCHECKED_WRITES)
@@ -2213,6 +2216,14 @@ def test_a_short_outage_of_the_node_hides_no_failed_write(cluster):
         cluster, lambda: cluster.host.log_in_kernel(*FAILED_COPY, node="pve4")
     )
     assert_write_failed(cluster, response, FAILED_COPY[-1])
+
+
+def test_a_clone_is_incomplete_if_its_node_stays_away_after_the_copy(start):
+    cluster = start(nodes=NODES, constants={"OUTAGE_SECONDS": 0})
+    cluster.host.add(104, node="pve4", rootfs="ceph:vm-104-disk-0,size=8G")
+    outage = functools.partial(cluster.host.inject, "ssh", "pve4", stderr=NO_ROUTE + "\n")
+    response = clone_and_meanwhile(cluster, outage, start=False)
+    assert_error(response, 500, "incomplete", details=TEXT, data=STOPPED_CLONE)
 
 
 def test_a_clone_without_etc_is_an_error_that_blames_no_storage(api):
