@@ -655,9 +655,9 @@ def verify_copy(
 
 
 def find_failed_write(old_log: list[str], new_log: list[str]) -> str | None:
-    """Return a new line about a failed write to an ext4 that was mounted since the old log.
+    """Return a new line that reports a failed write to a newly mounted ext4 file system.
 
-    Those that were mounted earlier belong to other containers. A timestamp makes each line unique.
+    Older mounts belong to other containers. A line's timestamp keeps it from matching an old one.
     """
     old_lines, devices = set(old_log), set()
     for line in new_log:
@@ -675,9 +675,9 @@ def find_failed_write(old_log: list[str], new_log: list[str]) -> str | None:
 def may_be_corrupt(clone_id: int, cause: str, suspects: list[Storage], evidence: str) -> ApiError:
     names = " or ".join(f"'{storage.name}'" for storage in suspects)
     advice = (
-        f"Delete the clone {clone_id}, which has its source's address and onboot setting, and make"
-        f" room on storage {names}. Running containers on that storage may need a restart,"
-        " because their disks may have become read-only."
+        f"Delete the clone {clone_id}; with onboot, it would start with its source's address at the"
+        f" next boot. Then make room on storage {names}. Running containers on that storage may"
+        " need a restart, because their disks may have become read-only."
     )
     message = f"The clone {clone_id} may be corrupt, because {cause}"
     return ApiError(500, message, f"{evidence}\n{advice}")
@@ -2396,8 +2396,8 @@ def list_containers(tag: str = "", pool: str = "") -> Success[list[ContainerJSON
     `swap_used`, `memory_shared`, the figures of `mountpoints` and, before VE 9, `pressure`.
 
     A parameter that looks like a filter but is none gets 400: `vmid`, a field's name, or a name
-    that begins with `pool` or `tag`, all in upper or lower case. So does another endpoint's
-    parameter that has a value. Others are ignored.
+    that begins with `pool` or `tag`, all case-insensitive. So does another endpoint's parameter
+    that has a value. Others are ignored.
     """
     pools = require_pool(pool).by_id if pool else pools_to_show()
     containers = [
@@ -4675,7 +4675,7 @@ CHANGE_HEADERS = {
 }
 OVERVIEW = """An unknown parameter is an error, but the list of containers has its own rule (see
 there), and `/`, `/health/check` and `/metrics` ignore every query. Other endpoints without
-parameters refuse only a value for another endpoint's parameter, except `tag` and `pool`.
+parameters ignore unknown names, `tag` and `pool`, but refuse the parameters of other endpoints.
 
 An optional parameter that is null counts as not sent. Integers and booleans may be strings. A
 DELETE may have its parameters in a JSON body. HEAD and OPTIONS work too. `lxc_id` and
