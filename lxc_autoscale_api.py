@@ -591,7 +591,8 @@ def refuse_unless_it_fits(change: Change, target_name: str | None) -> list[Stora
         target = known.get(target_name) if target_name else source
         if source and target:  # otherwise pct refuses the clone
             needs[target.name] += fetch_copy_size(ct, name, source, target)
-            if source.kind == "lvmthin" and not ct.conf.flag("template"):  # which is read-only
+            # pct fstrim fails on a template, whose volumes are read-only.
+            if source.kind == "lvmthin" and not ct.conf.flag("template"):
                 hint = f"; if it has deleted much data, first run: pct fstrim {ct.vm_id}"
     for name, size in needs.items():
         free = fetch_free_space_or_report(ct.node, known[name])
@@ -657,7 +658,7 @@ def verify_copy(
 def find_failed_write(old_log: list[str], new_log: list[str]) -> str | None:
     """Return a new line that reports a failed write to a newly mounted ext4 file system.
 
-    Older mounts belong to other containers. A line's timestamp keeps it from matching an old one.
+    Older mounts belong to other containers. A repeated message is new, because its time differs.
     """
     old_lines, devices = set(old_log), set()
     for line in new_log:
@@ -4972,7 +4973,7 @@ def connections_in(*phases: Phase) -> list[Connection]:
 
 
 def is_handling_a_change() -> bool:
-    """Unlike the queue, this also knows of a request that has not been submitted yet."""
+    """Return whether a POST or DELETE is being handled, even one that is not in the queue yet."""
     return any(connection.is_change for connection in connections_in(Phase.HANDLING))
 
 
