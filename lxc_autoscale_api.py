@@ -526,8 +526,10 @@ def clone(
         raise ApiError(409, f"VM {vm_id} is running, so only a full clone is possible")
     is_linked = source.conf.flag("template") and not full
     targets = [] if is_linked else refuse_unless_it_fits(change, storage)
+    # A copy to ZFS writes no ext4, and fails with an error if it does not fit.
+    needs_check = not is_linked and {target.kind for target in targets} != {"zfspool"}
     with snapshot_if_running(change) as snapshot:
-        old_log = None if is_linked else fetch_lines(change.node, "dmesg", [])
+        old_log = fetch_kernel_log(change.node) if needs_check else None
         step = change.pct(
             CLONE,
             new_vm_id,
@@ -537,7 +539,7 @@ def clone(
             pool=pool,
             snapname=snapshot,
         )
-        if not is_linked:  # deleting the snapshot first could free space, and hide an overflow
+        if needs_check:  # deleting the snapshot first could free space, and hide an overflow
             verify_copy(change, new_vm_id, targets, old_log, step)
     if "/etc not present in CT" in step.printed:
         reason = "either its source has none, or the copy is incomplete"
@@ -637,11 +639,15 @@ def verify_copy(
     """
     unchecked = f"The clone {clone_id} was not checked"
     node = change.fetch_now(clone_id).node  # this waits out an outage of the node
-    new_log = fetch_lines(node, "dmesg", []) or []
-    if old_log is not None and (line := find_failed_write(old_log, new_log)):
-        cause = "the kernel has logged a failed write"
-        raise may_be_corrupt(clone_id, cause, targets, f"{step.printed}\n{line}")
-    if not old_log or old_log[-1] not in new_log:
+    new_log = fetch_kernel_log(node) or []
+    line, is_on_new_mount = ("", False) if old_log is None else find_failed_write(old_log, new_log)
+    cause = "the kernel has logged a failed write"
+    if is_on_new_mount:
+        doubt = "A storage may have been full or away, or this line may be about another container."
+        raise may_be_corrupt(clone_id, cause, targets, f"{step.printed}\n{line}\n{doubt}")
+    if line:
+        change.warn(f"{unchecked}: {cause}, which may be another container's: {line}")
+    elif not old_log or old_log[-1] not in new_log:
         change.warn(f"{unchecked} for failed writes: dmesg did not show the log of the whole copy")
     for storage in targets:
         if storage.kind != "lvmthin" and "path" not in storage.options:
@@ -655,30 +661,36 @@ def verify_copy(
             raise may_be_corrupt(clone_id, is_full, [storage], step.printed)
 
 
-def find_failed_write(old_log: list[str], new_log: list[str]) -> str | None:
-    """Return a new line that reports a failed write to a newly mounted ext4 file system.
+def find_failed_write(old_log: list[str], new_log: list[str]) -> tuple[str, bool]:
+    """Return a new line that reports a failed write, and whether its device was newly mounted.
 
-    Older mounts belong to other containers. A repeated message is new, because its time differs.
+    A device without a new mount is usually another container's. But it can be the clone's, because
+    ext4 logs at most 64 mounts and unmounts in 30 s for the whole node.
     """
-    old_lines, devices = set(old_log), set()
+    failed_write = any_of(
+        r"device (\S+)\): ext4_end_bio",
+        r"Aborting journal on device (\S+)-",  # NFS and CIFS cache the data, and fail at a flush
+        r"error, dev (\S+), .*\(WRITE\)",  # only the block layer logs that the last flush failed
+    )
+    old_lines, devices, first = set(old_log), set(), ""
     for line in new_log:
-        if line in old_lines:
+        if line in old_lines:  # a repeated message is new, because its time differs
             continue
         if mounted := re.search(r"EXT4-fs \((\S+)\): mounted filesystem", line):
             devices.add(mounted[1])
-        # NFS and CIFS take the data into their cache, so often only the journal's flush fails.
-        failed = re.search(r"device (\S+)\): ext4_end_bio|Aborting journal on device (\S+)-", line)
-        if failed and (failed[1] or failed[2]) in devices:
-            return line
-    return None
+        if failed := re.search(failed_write, line):
+            if devices.intersection(failed.groups()):
+                return line, True
+            first = first or line
+    return first, False
 
 
 def may_be_corrupt(clone_id: int, cause: str, suspects: list[Storage], evidence: str) -> ApiError:
     names = " or ".join(f"'{storage.name}'" for storage in suspects)
     advice = (
         f"Delete the clone {clone_id}; with onboot, it would start with its source's address at the"
-        f" next boot. Then make room on storage {names}. Running containers on that storage may"
-        " need a restart, because their disks may have become read-only."
+        f" next boot. If space has run out, make room on storage {names}. Running containers there"
+        " may need a restart, because their disks may have become read-only."
     )
     message = f"The clone {clone_id} may be corrupt, because {cause}"
     return ApiError(500, message, f"{evidence}\n{advice}")
@@ -2326,6 +2338,11 @@ def fetch_free_space_or_report(node: Node, storage: Storage) -> float | None:
 def fetch_zfs_size(node: Node, dataset: str, zfs_property: str) -> int | None:
     lines = fetch_lines(node, "zfs get", ["-Hp", "-o", "value", zfs_property, dataset])
     return to_int(lines[-1]) if lines else None
+
+
+def fetch_kernel_log(node: Node) -> list[str] | None:
+    """Without the option, the later lines of a message lack the time that tells repeats apart."""
+    return fetch_lines(node, "dmesg", ["--force-prefix"])
 
 
 def fetch_lines(node: Node, name: str, arguments: list[str]) -> list[str] | None:

@@ -2107,12 +2107,17 @@ def ext4_lost_journal(device):
     return f"Aborting journal on device {device}-8."
 
 
+def block_error(device, operation="0x1:(WRITE)", kind="I/O"):
+    return f"{kind} error, dev {device}, sector 0 op {operation} flags 0x800 phys_seg 0"
+
+
 FAILED_COPY = [ext4_mounted("loop1"), ext4_lost_data("loop1")]
 
 
 def assert_write_failed(api, response, line, *facts):
     error = Mentions(105, "may be corrupt", "failed write")
-    details = Mentions(line, "delete the clone 105", "make room", "read-only", *facts)
+    advice = ["delete the clone 105", "may have been full", "another container", "make room"]
+    details = Mentions(line, *advice, "read-only", *facts)
     assert_error(response, 500, "incomplete", error=error, details=details, data=STOPPED_CLONE)
     assert not api.host.is_running(105)
 
@@ -2126,6 +2131,12 @@ def assert_write_failed(api, response, line, *facts):
         "a thin volume": [ext4_mounted("dm-7"), ext4_lost_journal("dm-7")],
         "an older kernel": [ext4_mounted("loop1", "with"), ext4_lost_data("loop1")],
         "one of two disks": [*map(ext4_mounted, ["loop1", "loop2"]), ext4_lost_data("loop1")],
+        "the last flush": [ext4_mounted("loop3"), block_error("loop3")],
+        "the last flush on an older kernel": [
+            ext4_mounted("loop3", "with"),
+            block_error("loop3", kind="blk_update_request: critical space allocation"),
+        ],
+        "after a neighbour's": [ext4_lost_data("loop11"), *FAILED_COPY],
     },
 )
 def test_a_clone_is_incomplete_if_the_kernel_logs_a_failed_write(cluster, node, lines):
@@ -2134,20 +2145,70 @@ def test_a_clone_is_incomplete_if_the_kernel_logs_a_failed_write(cluster, node, 
     host.log_in_kernel(*lines, node=node)  # an earlier clone has failed in the same way
     response = clone_and_meanwhile(cluster, lambda: host.log_in_kernel(*lines, node=node))
     assert_write_failed(cluster, response, lines[-1], "'nas' or 'local-lvm'")
-    assert [(call.node, call.argv) for call in host.calls("dmesg")] == [(node, ["dmesg"])] * 2
+    asked = [(call.node, call.argv) for call in host.calls("dmesg")]
+    assert asked == [(node, ["dmesg", "--force-prefix"])] * 2
+
+
+@table(
+    "during, quoted",
+    {
+        "the mount is not logged": ([ext4_lost_data("loop1"), ext4_lost_journal("loop1")], 0),
+        "only another mount is logged": ([ext4_mounted("loop1"), ext4_lost_journal("loop11")], 1),
+        "the last flush": ([block_error("loop3")], 0),
+        "only a later mount is logged": ([ext4_lost_data("loop1"), ext4_mounted("loop1")], 0),
+        "a neighbour is remounted": (
+            ["EXT4-fs (loop1): re-mounted. Quota mode: none.", ext4_lost_data("loop1")], 1
+        ),
+    },
+)  # fmt: skip
+@table("overwrite", {"the log is whole": False, "the log is overwritten": True})
+def test_a_failed_write_without_a_new_mount_is_one_warning(api, during, quoted, overwrite):
+    api.host.add(104)
+    api.host.log_in_kernel(ext4_mounted("loop11"))
+    log = functools.partial(api.host.log_in_kernel, *during, overwrite=overwrite)
+    warning = Mentions(105, "was not checked", "another container's", during[quoted])
+    assert_success(clone_and_meanwhile(api, log), CLONED, warned([warning], STARTED_CLONE))
+
+
+ON_ZFS = {"rootfs": "local-zfs:subvol-104-disk-0,size=8G"}
+
+
+@table(
+    "source, parameters",
+    {"from ZFS": (ON_ZFS, {}), "from another storage": ({}, {"storage": "local-zfs"})},
+)
+def test_a_copy_to_zfs_does_not_read_the_kernels_log(api, source, parameters):
+    api.host.add(104, **source)
+    response = clone_and_meanwhile(api, lambda: api.host.log_in_kernel(*FAILED_COPY), **parameters)
+    assert_success(response, CLONED, STARTED_CLONE)
+    assert api.host.calls("dmesg") == []
+
+
+@table(
+    "source, parameters",
+    {
+        "to another storage": ({}, {"storage": "nas"}),
+        "with a mount point elsewhere": ({"mp0": "nas:104/data.raw,mp=/srv,size=1G"}, {}),
+    },
+)
+def test_a_copy_from_zfs_is_checked_if_a_disk_goes_elsewhere(api, source, parameters):
+    api.host.add(104, **ON_ZFS, **source)
+    response = clone_and_meanwhile(api, lambda: api.host.log_in_kernel(*FAILED_COPY), **parameters)
+    assert_write_failed(api, response, FAILED_COPY[-1], "'nas'")
 
 
 @table(
     "before, during",
     {
         "an earlier clone on the same device": (FAILED_COPY, [ext4_mounted("loop1")]),
-        "a running neighbour": (
-            [ext4_mounted("loop11")],
-            [ext4_mounted("loop1"), ext4_lost_data("loop11"), ext4_lost_journal("loop11")],
-        ),
-        "the device's previous user": ([], [ext4_lost_data("loop1"), ext4_mounted("loop1")]),
-        "a neighbour is remounted": (
-            [], ["EXT4-fs (loop1): re-mounted. Quota mode: none.", ext4_lost_data("loop1")]
+        "errors that lose no write": (
+            [],
+            [
+                ext4_mounted("loop1"),
+                block_error("sr0", "0x0:(READ)"),
+                block_error("loop1", "0x3:(DISCARD)", "operation not supported"),
+                block_error("loop1", "0x9:(WRITE_ZEROES)", "operation not supported"),
+            ],
         ),
         "a harmless warning": (
             [],

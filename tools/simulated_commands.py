@@ -708,7 +708,7 @@ def df(arguments):
 def dmesg(arguments):
     """Print the node's kernel log; see `Host.log_in_kernel`."""
     log_call()
-    if arguments:
+    if arguments != ["--force-prefix"]:
         raise CommandError(f"not simulated: dmesg {' '.join(arguments)}", 1)
     wait_while_held("dmesg", "all")
     if fault := injected_fault("dmesg", "all"):
