@@ -771,10 +771,9 @@ def start_clone(change: Change, vm_id: int, force: bool) -> bool:
     claims = {address: starting.setdefault(address, vm_id) for address in addresses}
     try:
         rivals = ((other, address) for address, other in claims.items() if other != vm_id)
-        conflict = None
-        if addresses and not force:
-            conflict = next(rivals, None) or change.read(find_running_with, addresses, vm_id)
-        if conflict:
+        owners = change.read(find_owners, addresses, vm_id) if addresses and not force else []
+        running = ((ct.vm_id, address) for ct, address in owners if fetch_may_be_running(ct))
+        if not force and (conflict := next(chain(rivals, running), None)):
             other, address = conflict
             change.warn(
                 f"VM {vm_id} was not started, because VM {other} has the same address {address};"
@@ -782,6 +781,11 @@ def start_clone(change: Change, vm_id: int, force: bool) -> bool:
             )
             return False
         set_power(change, START, vm_id)
+        for ct, address in owners:
+            change.warn(
+                f"VM {vm_id} was started with the address {address} of the stopped VM {ct.vm_id};"
+                f" give one of them another address before VM {ct.vm_id} starts"
+            )
         return True
     finally:
         for address, owner in claims.items():
@@ -789,17 +793,21 @@ def start_clone(change: Change, vm_id: int, force: bool) -> bool:
                 del starting[address]
 
 
-def find_running_with(addresses: set[IPAddress], own_id: int) -> tuple[int, IPAddress] | None:
-    """Return another container that runs with one of these static addresses, and the address."""
+def find_owners(addresses: set[IPAddress], own_id: int) -> list[tuple[Container, IPAddress]]:
+    """Return the other containers that have one of these static addresses, each with it."""
+    owners = []
     for other in containers_on(cluster().managed_nodes()):
         shared = addresses & other.static_addresses()
-        if not shared or other.vm_id == own_id:
-            continue
-        with suppress(ApiError):  # if its node does not respond, it may be running
-            if not fetch_container(other.node, other.vm_id).runs:
-                continue
-        return other.vm_id, min(shared, key=str)
-    return None
+        if shared and other.vm_id != own_id and not other.conf.flag("template"):
+            owners.append((other, min(shared, key=str)))
+    return owners
+
+
+def fetch_may_be_running(ct: Container) -> bool:
+    try:
+        return bool(fetch_container(ct.node, ct.vm_id).runs)
+    except ApiError:  # its node does not respond
+        return True
 
 
 @Endpoint("DELETE", "/clone/delete", "Deleted VM {vm_id}", is_heavy=True)

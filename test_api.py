@@ -1241,7 +1241,16 @@ STATIC_NET = {"ip": "192.0.2.21/24", "gw": "192.0.2.1"}
         ),
         "switched to DHCP": (STATIC, {"ip": "dhcp"}, True, DHCP_NET, None),
         "address in use and start true": (STATIC, {"start": True}, True, STATIC_NET, None),
-        "address of a stopped source": ({**STATIC, "running": False}, {}, True, STATIC_NET, None),
+        "address of a stopped source": (
+            {**STATIC, "running": False}, {}, True, STATIC_NET,
+            Mentions("192.0.2.21", "stopped VM 104"),
+        ),
+        "address of a stopped source and start false": (
+            {**STATIC, "running": False}, {"start": False}, False, STATIC_NET, None
+        ),
+        "address of a template": (
+            {**STATIC, "running": False, "template": 1}, {"full": True}, True, STATIC_NET, None
+        ),
         "address in use": (STATIC, {}, False, STATIC_NET, Mentions("192.0.2.21", 104)),
         "IPv6 address in use": (
             STATIC_IPV6, {}, False, {"ip": "dhcp", "ip6": "fd00::21/64"}, Mentions("fd00::21", 104)
@@ -1307,6 +1316,21 @@ def test_the_address_of_a_clone_that_is_still_starting_is_in_use(api, address, d
     assert_success(first.result(), CLONED, STARTED_CLONE)
     assert_success(second, "Cloned VM 106 to new VM 107 (web)", {"vm_id": 107, **data})
     assert (api.host.is_running(105), api.host.is_running(107)) == (True, data["started"])
+
+
+@table(
+    "running, data, warnings",
+    {
+        "both are stopped": (
+            False, STARTED_CLONE, [Mentions("stopped VM 104"), Mentions("stopped VM 106")]
+        ),
+        "the second runs": (True, STOPPED_CLONE, [Mentions("not started", 106)]),
+    },
+)  # fmt: skip
+def test_a_stopped_owner_of_an_address_hides_no_other(api, running, data, warnings):
+    api.host.add(104, net0=static_net("192.0.2.21"))
+    api.host.add(106, running=running, net0=static_net("192.0.2.21"))
+    assert_success(change(api, "clone"), CLONED, warned(warnings, data))
 
 
 def test_a_clone_with_dhcp_reads_no_other_configuration(api):
@@ -6281,7 +6305,7 @@ def test_memory_in_use_is_checked_on_another_node(cluster):
     "node, running, data",
     {
         "running": ("pve2", True, {**STOPPED_CLONE, "warnings": [Mentions(200, "192.0.2.71")]}),
-        "stopped": ("pve2", False, STARTED_CLONE),
+        "stopped": ("pve2", False, {**STARTED_CLONE, "warnings": [Mentions(200, "192.0.2.71")]}),
         "offline": ("pve3", False, {**STOPPED_CLONE, "warnings": [Mentions(200, "192.0.2.71")]}),
     },
 )
