@@ -2421,9 +2421,9 @@ def list_containers(tag: str = "", pool: str = "") -> Success[list[ContainerJSON
     The fields are those of the status. Usage is from reports up to 10 s old, which lack
     `swap_used`, `memory_shared`, the figures of `mountpoints` and, before VE 9, `pressure`.
 
-    A parameter that looks like a filter but is none gets 400: `vmid`, a field's name, or a name
-    that begins with `pool` or `tag`, all case-insensitive. So does another endpoint's parameter
-    that has a value. Others are ignored.
+    A parameter that looks like a filter but is none gets 400: `vmid`, `state`, a field's name, or a
+    name that begins with `pool` or `tag`, all case-insensitive. So does another endpoint's
+    parameter that has a value, and `tag` or `pool` in the body. Others are ignored.
     """
     pools = require_pool(pool).by_id if pool else pools_to_show()
     containers = [
@@ -4388,6 +4388,8 @@ def sent_parameters(route: Endpoint, request: Request) -> list[tuple[str, Any]]:
     if request.path in OPEN_PATHS:
         return []  # monitors and browsers add all sorts of queries
     is_list = route.path == "/resource/vm/list"
+    if is_list and request.body:
+        refuse_filter_in_body(request.body, request.query)
     if is_list or not route.parameters:
         # These ignore a query, unless it looks like a filter or is another endpoint's parameter.
         mistakes = {*PARAMETERS, *ALIASES} - {"tag", "pool"}
@@ -4415,7 +4417,19 @@ def sent_parameters(route: Endpoint, request: Request) -> list[tuple[str, Any]]:
 def looks_like_a_filter(name: str) -> bool:
     """If the list ignored such a name, a script would go on to act on every container."""
     name = name.lower()
-    return name.startswith(("pool", "tag")) or name in (*ContainerJSON.__annotations__, "vmid")
+    field_names = (*ContainerJSON.__annotations__, "vmid", "state")
+    return name.startswith(("pool", "tag")) or name in field_names
+
+
+def refuse_filter_in_body(body: bytes, query: str) -> None:
+    """Refuse a filter of the list that is only in the body, as JSON or as a form."""
+    try:
+        in_body = dict(json.loads(body))
+    except (ValueError, TypeError, RecursionError):
+        in_body = dict(parse_qsl(body.decode(errors="replace"), keep_blank_values=True))
+    in_query = dict(parse_qsl(query))
+    if any(in_body.get(name) not in (None, in_query.get(name)) for name in ("tag", "pool")):
+        raise ApiError(400, "Send tag and pool in the query, not in the body")
 
 
 JSON_HINT = 'the body must be an object such as {"vm_id": 104}'

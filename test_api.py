@@ -3587,13 +3587,45 @@ def test_the_list_is_filtered_and_refuses_what_only_looks_like_a_filter(pools):
         **dict.fromkeys(["tags=www", "name=", "status=running", "node=pve", "cores=2"], 400),
         **dict.fromkeys(["pools=web", "Tag=www", "POOL=db", "pool_name=db", "poolid=db"], 400),
         **dict.fromkeys(["vmid=104", "VMID=104", "Status=running", "VM_ID=104", "Name="], 400),
-        **dict.fromkeys(["tag[]=www", "pool=db&Tags="], 400),
+        **dict.fromkeys(["tag[]=www", "pool=db&Tags=", "state=stopped", "State=running"], 400),
         **dict.fromkeys(["page=1", "snapshot_name=", f"api_key={KEY}"], everything),
         **dict.fromkeys(["stage=1", "spool=1", "_=1766755200"], everything),
     }
     assert {query: listed(pools, query) for query in expected} == expected
     for path in ("/routes?tag=x", "/openapi.json?pool=x", "/resource/cluster/status?name=x"):
         assert pools.get(path).status == 200
+
+
+@table(
+    "query, body, expected",
+    {
+        "tag": ("", {"tag": "www"}, 400),
+        "pool": ("", {"page": 1, "pool": "db"}, 400),
+        "an empty tag": ("", {"tag": ""}, 400),
+        "a list of tags": ("", {"tag": ["www"]}, 400),
+        "a byte order mark": ("", b'\xef\xbb\xbf{"tag": "www"}', 400),
+        "a form": ("", b"page=1&tag=www", 400),
+        "a form with an empty tag": ("", b"tag=", 400),
+        "another filter in the query": ("tag=www", {"pool": "db"}, 400),
+        "another value in the query": ("tag=www", {"tag": "prod"}, 400),
+        "the same filter in the query": ("tag=www", {"tag": "www"}, [104]),
+        "null": ("", {"tag": None, "pool": None}, [104, 106]),
+        "other names": ("", {"page": "tag", "status": "running"}, [104, 106]),
+        "an empty object": ("", {}, [104, 106]),
+        "no object": ("", b"null", [104, 106]),
+        "no text": ("", b"\xff\x00\x80", [104, 106]),
+        "deep nesting": ("", b"[" * 60000, [104, 106]),
+    },
+)
+def test_the_list_refuses_a_filter_in_the_body_and_ignores_the_rest(api, query, body, expected):
+    api.host.add(104, tags="www")
+    api.host.add(106)
+    form = {"Content-Type": "application/x-www-form-urlencoded"}  # as curl -d sends any body
+    response = api.request("GET", f"/resource/vm/list?{query}", body, headers=form)
+    if expected == 400:
+        assert_error(response, 400, error=Mentions("query", "body"))
+    else:
+        assert [row["vm_id"] for row in response.body["data"]] == expected
 
 
 def test_pool_keys_are_redacted(pools):
