@@ -2484,8 +2484,8 @@ def status_of(observation: Observation, pool: str | None) -> ContainerStatus:
         addresses = addresses_of(pid, conf.network_options("name"), ct.static_addresses())
         uptime = uptime_of(pid)
     share = usage.cpu_share
-    if share and conf.cores and conf.cpulimit and conf.cpulimit < conf.cores:
-        share *= conf.cores / conf.cpulimit  # Proxmox reports a share of the cores
+    if share and conf.cores and usage.cpus and conf.cpulimit and conf.cpulimit < usage.cpus:
+        share *= usage.cpus / conf.cpulimit  # Proxmox reports a share of the cores that it had then
     pressure = Pressure(cpu=usage.cpu_pressure, memory=usage.memory_pressure, io=usage.io_pressure)
     return ContainerStatus(
         vm_id=ct.vm_id,

@@ -6236,6 +6236,24 @@ def test_cpu_usage_is_relative_to_a_lower_cpulimit(cluster):
     assert (status["cpu"], status["cpu_usage"]) == (1, 50)
 
 
+@on_both_nodes
+@table(
+    "settings, report",
+    {
+        "more cores": ({"cores": 8, "cpulimit": 2}, {"cpus": 2, "cpu": 0.9}),
+        "more cores, from below the limit": ({"cores": 8, "cpulimit": 2}, {"cpus": 1, "cpu": 0.9}),
+        "fewer cores": ({"cores": 2, "cpulimit": 2}, {"cpus": 8, "cpu": 0.225}),
+        "fewer cores without a cpulimit": ({"cores": 2}, {"cpus": 8, "cpu": 0.9}),
+        "a lower cpulimit without cores": ({"cores": None, "cpulimit": 2}, {"cpus": 8, "cpu": 0.9}),
+    },
+)
+def test_cpu_usage_does_not_jump_before_the_next_report(cluster, node, settings, report):
+    cluster.host.add(104, node=node, running=True, **settings)
+    cluster.host.report_container(104, **report)
+    status = get_data(cluster, "/resource/vm/status?vm_id=104")
+    assert (status["cpu"], status["cpu_usage"]) == (2, 90)
+
+
 def test_the_list_has_the_containers_of_all_nodes_and_metrics_only_local_ones(cluster):
     for vm_id, node in [(104, "pve3"), (105, "pve1"), (106, "pve2")]:
         cluster.host.add(vm_id, node=node)
