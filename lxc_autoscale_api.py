@@ -993,14 +993,23 @@ def roll_back_under_ha(change: Change, ha: HAState, snapshot_name: str) -> None:
     try:
         settle_through_ha(change, vm_id, runs=False)
         run_rollback(change, snapshot_name)
-    finally:
-        if change.has_begun:
-            change.repairs.append(f"ha-manager set ct:{vm_id} --state started")
-            now = change.read(ha_state, vm_id)
-            # HA would fail to start a locked container, unless it has given up already.
-            if not change.fetch_now(vm_id).conf.lock or (now and now.state == "error"):
-                settle_through_ha(change, vm_id, runs=True)
-                change.repairs.clear()
+    except Exception:
+        try:
+            start_again_under_ha(change, vm_id)
+        except ApiError as error:  # it must not replace the first error, which names the cause
+            change.warn(error.message)
+        raise
+    start_again_under_ha(change, vm_id)
+
+
+def start_again_under_ha(change: Change, vm_id: int) -> None:
+    if change.has_begun:
+        change.repairs.append(f"ha-manager set ct:{vm_id} --state started")
+        now = change.read(ha_state, vm_id)
+        # HA would fail to start a locked container, unless it has given up already.
+        if not change.fetch_now(vm_id).conf.lock or (now and now.state == "error"):
+            settle_through_ha(change, vm_id, runs=True)
+            change.repairs.clear()
 
 
 def refuse_impossible_rollback(ct: Container, name: str) -> None:

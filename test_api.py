@@ -4632,6 +4632,18 @@ def test_ha_restarts_the_container_after_a_refused_rollback(api):
     assert api.host.is_running(104)
 
 
+def test_a_start_that_fails_under_ha_does_not_hide_why_the_rollback_failed(api):
+    api.host.add(104, snapshots=["old"], **RUNNING_UNDER_HA)
+    error, reason = "storage 'nas' is not online", "mount.nfs: No route to host"
+    api.host.inject("rollback", 104, stdout=reason + "\n", stderr=error + "\n")
+    api.host.inject("ha-start", 104)
+    response = change(api, "rollback")
+    details = Mentions(reason, "ha-manager set ct:104 --state disabled", "VM 104 is stopped")
+    assert_error(response, 500, "incomplete", error=error, details=details)
+    assert "run on node" not in response.body["details"], "HA would refuse another start"
+    assert api.host.changes() == [HA_STOP, "pct rollback 104 old --start 1", HA_START]
+
+
 def test_ha_is_not_asked_to_start_a_container_that_a_rollback_left_locked(api):
     api.host.add(104, snapshots=["old"], **RUNNING_UNDER_HA)
     api.host.inject("rollback", 104, stderr=IN_USE + "\n", lock="rollback", running=False)
