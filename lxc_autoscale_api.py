@@ -643,11 +643,11 @@ def verify_copy(
     line, is_on_new_mount = ("", False) if old_log is None else find_failed_write(old_log, new_log)
     cause = "the kernel has logged a failed write"
     if is_on_new_mount:
-        doubt = "A storage may have been full or away, or this line may be about another container."
+        doubt = "A storage may have been full or offline, or this may be another container's line."
         raise may_be_corrupt(clone_id, cause, targets, f"{step.printed}\n{line}\n{doubt}")
     if line:
         change.warn(f"{unchecked}: {cause}, which may be another container's: {line}")
-    elif not old_log or old_log[-1] not in new_log:
+    if not old_log or old_log[-1] not in new_log:
         change.warn(f"{unchecked} for failed writes: dmesg did not show the log of the whole copy")
     for storage in targets:
         if storage.kind != "lvmthin" and "path" not in storage.options:
@@ -2432,7 +2432,7 @@ def list_containers(tag: str = "", pool: str = "") -> Success[list[ContainerJSON
 
     A parameter that looks like a filter but is none gets 400: `vmid`, `state`, a field's name, or a
     name that begins with `pool` or `tag`, all case-insensitive. So does another endpoint's
-    parameter that has a value, and `tag` or `pool` in the body. Others are ignored.
+    parameter that has a value, and a `tag` or `pool` that is only in the body. Others are ignored.
     """
     pools = require_pool(pool).by_id if pool else pools_to_show()
     containers = [

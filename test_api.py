@@ -2185,13 +2185,20 @@ def test_a_clone_is_incomplete_if_the_kernel_logs_a_failed_write(cluster, node, 
         ),
     },
 )  # fmt: skip
-@table("overwrite", {"the log is whole": False, "the log is overwritten": True})
-def test_a_failed_write_without_a_new_mount_is_one_warning(api, during, quoted, overwrite):
+def test_a_failed_write_without_a_new_mount_is_one_warning(api, during, quoted):
     api.host.add(104)
     api.host.log_in_kernel(ext4_mounted("loop11"))
-    log = functools.partial(api.host.log_in_kernel, *during, overwrite=overwrite)
+    response = clone_and_meanwhile(api, lambda: api.host.log_in_kernel(*during))
     warning = Mentions(105, "was not checked", "another container's", during[quoted])
-    assert_success(clone_and_meanwhile(api, log), CLONED, warned([warning], STARTED_CLONE))
+    assert_success(response, CLONED, warned([warning], STARTED_CLONE))
+
+
+def test_a_neighbours_failed_write_does_not_hide_that_it_overwrote_the_log(api):
+    api.host.add(104)
+    line = ext4_lost_data("loop11")
+    response = clone_and_meanwhile(api, lambda: api.host.log_in_kernel(line, overwrite=True))
+    warnings = [Mentions(line), Mentions("not checked", "dmesg")]
+    assert_success(response, CLONED, warned(warnings, STARTED_CLONE))
 
 
 ON_ZFS = {"rootfs": "local-zfs:subvol-104-disk-0,size=8G"}
