@@ -672,17 +672,18 @@ def find_failed_write(old_log: list[str], new_log: list[str]) -> tuple[str, bool
         r"Aborting journal on device (\S+)-",  # NFS and CIFS cache the data, and fail at a flush
         r"error, dev (\S+), .*\(WRITE\)",  # only the block layer logs that the last flush failed
     )
-    old_lines, devices, first = set(old_log), set(), ""
+    old_lines = set(old_log)  # a message that is logged again has another time, so it is new
+    devices, first_failure = set(), ""
     for line in new_log:
-        if line in old_lines:  # a repeated message is new, because its time differs
+        if line in old_lines:
             continue
         if mounted := re.search(r"EXT4-fs \((\S+)\): mounted filesystem", line):
             devices.add(mounted[1])
         if failed := re.search(failed_write, line):
             if devices.intersection(failed.groups()):
                 return line, True
-            first = first or line
-    return first, False
+            first_failure = first_failure or line
+    return first_failure, False
 
 
 def may_be_corrupt(clone_id: int, cause: str, suspects: list[Storage], evidence: str) -> ApiError:
@@ -761,6 +762,7 @@ def is_on_link(gateway: str, cidr: str) -> bool:
     return address.is_link_local or address in ipaddress.ip_network(cidr, strict=False)
 
 
+Owner = tuple[int, IPAddress, bool]  # a container's id, its address, and whether it runs
 starting: dict[IPAddress, int] = {}  # static addresses of the clones that are being started
 
 
@@ -770,21 +772,22 @@ def start_clone(change: Change, vm_id: int, force: bool) -> bool:
     # Claim the addresses first, so that two simultaneous clones cannot both find them unused.
     claims = {address: starting.setdefault(address, vm_id) for address in addresses}
     try:
-        rivals = ((other, address) for address, other in claims.items() if other != vm_id)
-        owners = change.read(find_owners, addresses, vm_id) if addresses and not force else []
-        running = ((ct.vm_id, address) for ct, address in owners if fetch_may_be_running(ct))
-        if not force and (conflict := next(chain(rivals, running), None)):
-            other, address = conflict
-            change.warn(
-                f"VM {vm_id} was not started, because VM {other} has the same address {address};"
-                " if it has onboot set, it still starts with the node"
-            )
-            return False
+        owners: list[Owner] = []
+        if addresses and not force:
+            rivals = [(other, address, True) for address, other in claims.items() if other != vm_id]
+            owners = rivals or change.read(fetch_owners, addresses, vm_id)
+        for other, address, runs in owners:
+            if runs:
+                change.warn(
+                    f"VM {vm_id} was not started, because VM {other} has the same address"
+                    f" {address}; if it has onboot set, it still starts with the node"
+                )
+                return False
         set_power(change, START, vm_id)
-        for ct, address in owners:
+        for other, address, _ in owners:
             change.warn(
-                f"VM {vm_id} was started with the address {address} of the stopped VM {ct.vm_id};"
-                f" give one of them another address before VM {ct.vm_id} starts"
+                f"VM {vm_id} was started with the address {address} of the stopped VM {other};"
+                f" give one of them another address before VM {other} starts"
             )
         return True
     finally:
@@ -793,21 +796,20 @@ def start_clone(change: Change, vm_id: int, force: bool) -> bool:
                 del starting[address]
 
 
-def find_owners(addresses: set[IPAddress], own_id: int) -> list[tuple[Container, IPAddress]]:
-    """Return the other containers that have one of these static addresses, each with it."""
+def fetch_owners(addresses: set[IPAddress], own_id: int) -> list[Owner]:
+    """Return the other containers with one of these static addresses, up to the first that runs."""
     owners = []
     for other in containers_on(cluster().managed_nodes()):
         shared = addresses & other.static_addresses()
-        if shared and other.vm_id != own_id and not other.conf.flag("template"):
-            owners.append((other, min(shared, key=str)))
+        if not shared or other.vm_id == own_id or other.conf.flag("template"):
+            continue
+        runs = True  # if its node does not respond, it may be running
+        with suppress(ApiError):
+            runs = bool(fetch_container(other.node, other.vm_id).runs)
+        owners.append((other.vm_id, min(shared, key=str), runs))
+        if runs:
+            break
     return owners
-
-
-def fetch_may_be_running(ct: Container) -> bool:
-    try:
-        return bool(fetch_container(ct.node, ct.vm_id).runs)
-    except ApiError:  # its node does not respond
-        return True
 
 
 @Endpoint("DELETE", "/clone/delete", "Deleted VM {vm_id}", is_heavy=True)
@@ -2358,7 +2360,7 @@ def fetch_zfs_size(node: Node, dataset: str, zfs_property: str) -> int | None:
 
 
 def fetch_kernel_log(node: Node) -> list[str] | None:
-    """Without the option, the later lines of a message lack the time that tells repeats apart."""
+    """Return the kernel's log with a timestamp on every line, also within a multi-line message."""
     return fetch_lines(node, "dmesg", ["--force-prefix"])
 
 
@@ -2493,8 +2495,9 @@ def status_of(observation: Observation, pool: str | None) -> ContainerStatus:
         addresses = addresses_of(pid, conf.network_options("name"), ct.static_addresses())
         uptime = uptime_of(pid)
     share = usage.cpu_share
+    # If cores is set, Proxmox reports a share of the cores at that time, and ignores cpulimit.
     if share and conf.cores and usage.cpus and conf.cpulimit and conf.cpulimit < usage.cpus:
-        share *= usage.cpus / conf.cpulimit  # Proxmox reports a share of the cores that it had then
+        share *= usage.cpus / conf.cpulimit
     pressure = Pressure(cpu=usage.cpu_pressure, memory=usage.memory_pressure, io=usage.io_pressure)
     return ContainerStatus(
         vm_id=ct.vm_id,
@@ -4426,8 +4429,8 @@ def sent_parameters(route: Endpoint, request: Request) -> list[tuple[str, Any]]:
 def looks_like_a_filter(name: str) -> bool:
     """If the list ignored such a name, a script would go on to act on every container."""
     name = name.lower()
-    field_names = (*ContainerJSON.__annotations__, "vmid", "state")
-    return name.startswith(("pool", "tag")) or name in field_names
+    likely_names = (*ContainerJSON.__annotations__, "vmid", "state")
+    return name.startswith(("pool", "tag")) or name in likely_names
 
 
 def refuse_filter_in_body(body: bytes, query: str) -> None:
