@@ -1318,6 +1318,15 @@ def test_the_address_of_a_clone_that_is_still_starting_is_in_use(api, address, d
     assert (api.host.is_running(105), api.host.is_running(107)) == (True, data["started"])
 
 
+def test_the_address_of_a_deleted_clone_is_free_again(api):
+    api.host.add(104)
+    address = {"ip": "192.0.2.20/24", "gateway": "192.0.2.1"}
+    assert_success(change(api, "clone", **address), CLONED, STARTED_CLONE)
+    assert change(api, "destroy", 105).status == 200
+    response = change(api, "clone", new_vm_id=107, **address)
+    assert_success(response, "Cloned VM 104 to new VM 107 (web)", {"vm_id": 107, "started": True})
+
+
 @table(
     "running, data, warnings",
     {
