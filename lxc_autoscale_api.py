@@ -639,8 +639,10 @@ def verify_copy(
     """
     unchecked = f"The clone {clone_id} was not checked"
     node = change.fetch_now(clone_id).node  # this waits out an outage of the node
-    new_log = fetch_kernel_log(node) or []
-    line, is_on_new_mount = ("", False) if old_log is None else find_failed_write(old_log, new_log)
+    new_log: list[str] = []
+    if old_log is not None:  # without it, new lines cannot be told from old ones
+        new_log = fetch_kernel_log(node) or []
+    line, is_on_new_mount = find_failed_write(old_log or [], new_log)
     cause = "the kernel has logged a failed write"
     if is_on_new_mount:
         doubt = "A storage may have been full or offline, or this may be another container's line."
@@ -774,6 +776,7 @@ def start_clone(change: Change, vm_id: int, force: bool) -> bool:
     try:
         owners: list[Owner] = []
         if addresses and not force:
+            # Another clone that is being started counts as running.
             rivals = [(other, address, True) for address, other in claims.items() if other != vm_id]
             owners = rivals or change.read(fetch_owners, addresses, vm_id)
         for other, address, runs in owners:
@@ -2495,7 +2498,7 @@ def status_of(observation: Observation, pool: str | None) -> ContainerStatus:
         addresses = addresses_of(pid, conf.network_options("name"), ct.static_addresses())
         uptime = uptime_of(pid)
     share = usage.cpu_share
-    # If cores is set, Proxmox reports a share of the cores at that time, and ignores cpulimit.
+    # If cores is set, the share is relative to the CPU count in its report, not to cpulimit.
     if share and conf.cores and usage.cpus and conf.cpulimit and conf.cpulimit < usage.cpus:
         share *= usage.cpus / conf.cpulimit
     pressure = Pressure(cpu=usage.cpu_pressure, memory=usage.memory_pressure, io=usage.io_pressure)
@@ -4440,8 +4443,9 @@ def refuse_filter_in_body(body: bytes, query: str) -> None:
     except (ValueError, TypeError, RecursionError):
         in_body = dict(parse_qsl(body.decode(errors="replace"), keep_blank_values=True))
     in_query = dict(parse_qsl(query))
-    if any(in_body.get(name) not in (None, in_query.get(name)) for name in ("tag", "pool")):
-        raise ApiError(400, "Send tag and pool in the query, not in the body")
+    for name in ("tag", "pool"):
+        if in_body.get(name) is not None and in_body[name] != in_query.get(name):
+            raise ApiError(400, "Send tag and pool in the query, not in the body")
 
 
 JSON_HINT = 'the body must be an object such as {"vm_id": 104}'
