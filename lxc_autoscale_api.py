@@ -427,8 +427,8 @@ def create_snapshot(change: Change, vm_id: int, snapshot_name: str, description:
 )
 def roll_back(change: Change, vm_id: int, snapshot_name: str) -> None:
     """Roll back to a snapshot. A running container is stopped and started again."""
-    ct, snapshot = change.ct, change.ct.snapshots().get(snapshot_name)
-    if not snapshot:
+    ct = change.ct
+    if snapshot_name not in ct.snapshots():
         raise ApiError(404, f"VM {vm_id} has no snapshot '{snapshot_name}'")
     ha = ha_state(vm_id)
     if ha and (ct.runs or "started" in (ha.wanted, ha.state)):
@@ -444,19 +444,19 @@ def roll_back(change: Change, vm_id: int, snapshot_name: str) -> None:
             raise
     else:
         run_rollback(change, snapshot_name)
-    old, new = describe_limits(ct.conf), describe_limits(snapshot)
-    for name in old:
-        if name in new and old[name] != new[name]:
-            values = f"from {old[name]} to {new[name]}"
-            change.warn(f"The rollback has changed {name} of VM {vm_id} {values}")
 
 
 def run_rollback(change: Change, name: str) -> Step:
+    ct, snapshot = change.ct, change.ct.snapshots()[name]
     try:
-        if change.ct.runs:  # pct starts it, so that happens even if the daemon is killed meanwhile
-            return change.pct(ROLLBACK_AND_START, name, start=True)
-        return change.pct(ROLLBACK, name)
+        if ct.runs:  # pct starts it, so that happens even if the daemon is killed meanwhile
+            step = change.pct(ROLLBACK_AND_START, name, start=True)
+        else:
+            step = change.pct(ROLLBACK, name)
     except ApiError as error:
+        now = change.fetch_remains().get(ct.vm_id)
+        if now and not describe_differences(now, snapshot):  # it failed after the rollback itself
+            change.warnings += describe_differences(ct, snapshot)
         # LVM-thin removes a volume, and then creates it from the snapshot. If that fails, so does
         # every later rollback and start (volume_snapshot_rollback in PVE::Storage::LvmThinPlugin).
         first = re.search(rf"lvm rollback '(\S+)/snap_(\S+)_{name}' error", error.message)
@@ -467,19 +467,22 @@ def run_rollback(change: Change, name: str) -> Step:
             create = f"lvcreate -kn -n {volume} -s {group}/snap_{volume}_{name}"
             change.repairs.append(f"{create} && pct rollback {change.vm_id} {name}")
         raise
+    change.warnings += describe_differences(ct, snapshot)
+    return step
 
 
-def describe_limits(conf: Section) -> dict[str, object]:
-    """Return the settings that nobody expects a rollback to change."""
-    limits: dict[str, object] = {
-        "cores": conf.cores or "unlimited",
-        "memory": f"{conf.memory // MIB} MB",
-        "swap": f"{conf.swap // MIB} MB",
-        "protection": int(conf.flag("protection")),
-    }
-    for name, disk in conf.disks.items():
-        limits[name] = f"{in_unit(disk.size, GIB)} GB" if disk.size else "unlimited"
-    return limits
+def describe_differences(ct: Container, snapshot: Section) -> list[str]:
+    """Return a warning for each setting that a rollback replaces, pending changes included."""
+    old, new = ct.conf_after_restart().settings(), snapshot.settings()
+    warnings = []
+    for key in sorted(old.keys() | new.keys()):
+        is_ignored = re.fullmatch(r"description|parent|snaptime|lock|unused\d+", key)
+        if old.get(key) != new.get(key) and not is_ignored:
+            warning = f"The rollback has changed {key} of VM {ct.vm_id}"
+            if not re.fullmatch(r"env|entrypoint|lxc\..*", key):  # these may hold secrets
+                warning += f" from {old.get(key, '(not set)')} to {new.get(key, '(not set)')}"
+            warnings.append(warning)
+    return warnings
 
 
 @Endpoint(
@@ -2826,6 +2829,13 @@ class Section(NamedTuple):
 
     def size(self, disk: str) -> int | None:
         return self.disks[disk].size if disk in self.disks else None
+
+    def settings(self) -> dict[str, object]:
+        """Return the values of all keys. That of a raw line is a list, since its key may repeat."""
+        raw: dict[str, list[str]] = defaultdict(list)
+        for key, value in self.raw_lines:
+            raw[key].append(value)
+        return {**self.values, **raw}
 
     def network_options(self, name: str) -> list[str]:
         return [options[name] for options in self.networks.values() if name in options]

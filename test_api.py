@@ -1179,30 +1179,98 @@ def test_a_rollback_restores_the_configuration(api):
     assert (api.host.config(104)["cores"], api.host.is_running(104)) == ("2", True)
 
 
-def test_a_rollback_warns_of_the_limits_and_the_protection_that_it_changes(api):
-    api.host.add(104, protection=1)
-    api.host.append_to_config(104, "", "[old]", "memory: 256", "hostname: older")
-    warnings = [
-        Mentions("cores", "from 2 to unlimited"),
-        Mentions("memory", "from 2048 MB to 256 MB"),
-        Mentions("swap", "from 512 MB to 0 MB"),
-        Mentions("protection", "from 1 to 0"),
-    ]
-    assert_success(change(api, "rollback"), ROLLED_BACK, {"warnings": warnings})
+def changed(key, old=None, new=None):
+    values = f" from {old or '(not set)'} to {new or '(not set)'}" if old or new else ""
+    return f"The rollback has changed {key} of VM 104{values}"
+
+
+BIND_MOUNT = "/mnt/photos,mp=/data"
+
+
+@table(
+    "now, then, warnings",
+    {
+        "limits and protection": (
+            ["swap: 512", "cores: 2", "memory: 2048", "protection: 1"], ["memory: 256"],
+            [
+                changed("cores", 2), changed("memory", 2048, 256), changed("protection", 1),
+                changed("swap", 512),
+            ],
+        ),
+        "a bind mount": ([f"mp0: {BIND_MOUNT}"], [], [changed("mp0", BIND_MOUNT)]),
+        "a setting that comes back": ([], ["onboot: 1"], [changed("onboot", None, 1)]),
+        "a disk that loses its unlimited size": (
+            ["mp0: tank:a,size=0T"], ["mp0: tank:a,size=3G"],
+            [changed("mp0", "tank:a,size=0T", "tank:a,size=3G")],
+        ),
+        "a pending change": (
+            ["tags: a", "[pve:pending]", "tags: b"], ["tags: a"], [changed("tags", "b", "a")]
+        ),
+        "a pending deletion": (
+            ["tags: a", "[pve:pending]", "delete: tags"], ["tags: a"], [changed("tags", None, "a")]
+        ),
+        "values that may be secrets": (
+            ["entrypoint: /app --token a", "env: TOKEN=a", "lxc.environment.runtime: TOKEN=a"],
+            ["entrypoint: /app --token b", "lxc.environment = TOKEN=b"],
+            [
+                changed("entrypoint"), changed("env"), changed("lxc.environment"),
+                changed("lxc.environment.runtime"),
+            ],
+        ),
+        "the first of two raw lines with one key": (
+            ["lxc.idmap: u 0 1 2", "lxc.idmap: g 0 1 2"], ["lxc.idmap: g 0 1 2"],
+            [changed("lxc.idmap")],
+        ),
+        "what is no setting": (
+            ["#new notes", "parent: old", "unused10: tank:b", "lxc.idmap = u 0 1 2"],
+            ["#old notes", "parent: older", "snaptime: 1", "lxc.idmap: u 0 1 2"],
+            [],
+        ),
+    },
+)  # fmt: skip
+def test_a_rollback_warns_of_every_setting_that_it_changes(api, now, then, warnings):
+    api.host.add(104)
+    rootfs = "rootfs: local-lvm:vm-104-disk-0,size=8G"
+    write_file(api.host.config_path(104), "\n".join([rootfs, *now, "[old]", rootfs, *then, ""]))
+    assert_success(change(api, "rollback"), ROLLED_BACK, warned(warnings))
 
 
 def test_a_rollback_warns_of_a_disk_that_it_shrinks(api):
     api.host.add(104, snapshots=["old"], mp0="tank:data,mp=/srv,size=3G")
     assert change(api, "resize", disk="mp0").status == 200
-    warnings = [Mentions("mp0", "from 8 GB to 3 GB")]
+    warnings = [changed("mp0", "tank:data,mp=/srv,size=8G", "tank:data,mp=/srv,size=3G")]
     assert_success(change(api, "rollback"), ROLLED_BACK, {"warnings": warnings})
 
 
-def test_a_rollback_warns_of_a_disk_that_loses_its_unlimited_size(api):
-    api.host.add(104, rootfs="tank:a,size=0T", cores=None, memory=None, swap=None)
-    api.host.append_to_config(104, "", "[old]", "rootfs: tank:a,size=3G")
-    warnings = [Mentions("rootfs", "from unlimited to 3 GB")]
-    assert_success(change(api, "rollback"), ROLLED_BACK, {"warnings": warnings})
+@table(
+    "container, command, fault, is_rolled_back",
+    {
+        "pct's start fails": (RUNNING, "rollback", {"works": True, "running": False}, True),
+        "it exits after its start": (
+            RUNNING, "rollback", {"works": True, "running": False, "exit_status": 0}, True
+        ),
+        "HA's start fails": (RUNNING_UNDER_HA, "ha-start", {}, True),
+        "it is refused": (RUNNING, "rollback", {"stderr": "CT is locked (backup)\n"}, False),
+        "it is refused under HA": (RUNNING_UNDER_HA, "rollback", {}, False),
+        "it fails midway": (RUNNING, "rollback", {"lock": "rollback", "running": False}, False),
+    },
+)  # fmt: skip
+def test_a_failed_rollback_names_the_settings_only_if_it_has_changed_them(
+    start, container, command, fault, is_rolled_back
+):
+    api = start(constants={"STATE_SECONDS": 0})
+    api.host.add(104, snapshots=["old"], **container)
+    path = api.host.config_path(104)
+    write_file(path, f"mp0: {BIND_MOUNT}\n{path.read_text()}")
+    api.host.inject(command, 104, **fault)
+
+    response = change(api, "rollback")
+
+    warning = changed("mp0", BIND_MOUNT)
+    assert response.body["status"] == "error"
+    assert ("mp0" not in api.host.config(104)) == is_rolled_back
+    assert (warning in response.body["details"].splitlines()) == is_rolled_back
+    assert operations(api)[0]["warnings"] == ([warning] if is_rolled_back else [])
 
 
 def test_deleting_a_snapshot_keeps_the_others(api):
@@ -4574,8 +4642,9 @@ def test_a_stop_waits_until_ha_considers_the_container_started(start):
 def add_with_two_snapshots(host, storage, *lines):
     """Add a container under HA with the snapshots `old` and `newer`; `lines` go into `old`."""
     rootfs = f"{storage}:vm-104-disk-0,size=8G"
-    host.add(104, rootfs=rootfs, parent="newer", **RUNNING_UNDER_HA)
-    settings = "cores: 2", "memory: 2048", f"rootfs: {rootfs}", "swap: 512"
+    host.add(104, rootfs=rootfs, **RUNNING_UNDER_HA)
+    settings = host.config_path(104).read_text().splitlines()
+    host.append_to_config(104, "parent: newer")
     host.append_to_config(104, "", "[old]", *settings, "snaptime: 1", *lines)
     host.append_to_config(104, "", "[newer]", *settings, "snaptime: 2", "parent: old")
 
