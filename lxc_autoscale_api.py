@@ -767,7 +767,6 @@ def is_on_link(gateway: str, cidr: str) -> bool:
     return address.is_link_local or address in ipaddress.ip_network(cidr, strict=False)
 
 
-Owner = tuple[int, IPAddress, bool]  # a container's id, its address, and whether it runs
 starting: dict[IPAddress, int] = {}  # static addresses of the clones that are being started
 
 
@@ -777,24 +776,21 @@ def start_clone(change: Change, vm_id: int, force: bool) -> bool:
     # Claim the addresses first, so that two simultaneous clones cannot both find them unused.
     claims = {address: starting.setdefault(address, vm_id) for address in addresses}
     try:
-        owners: list[Owner] = []
-        if addresses and not force:
-            # Another clone that is being started counts as running.
-            rivals = [(other, address, True) for address, other in claims.items() if other != vm_id]
-            owners = rivals or change.read(fetch_owners, addresses, vm_id)
-        for other, address, runs in owners:
-            if runs:
-                change.warn(
-                    f"VM {vm_id} was not started, because VM {other} has the same address"
-                    f" {address}; if it has onboot set, it still starts with the node"
-                )
-                return False
+        shared, is_in_use = "", False
+        try:
+            if claims:
+                shared, is_in_use = change.read(fetch_conflict, vm_id, claims)
+        except ApiError as error:
+            if not force:
+                raise
+            change.warn(f"Could not check whether VM {vm_id} shares an address: {error.message}")
+        if is_in_use and not force:
+            onboot = "if it has onboot set, it still starts with the node"
+            change.warn(f"VM {vm_id} was not started, because it shares {shared}; {onboot}")
+            return False
+        if shared:
+            change.warn(f"VM {vm_id} shares {shared}; give each container an address of its own")
         set_power(change, START, vm_id)
-        for other, address, _ in owners:
-            change.warn(
-                f"VM {vm_id} was started with the address {address} of the stopped VM {other};"
-                f" give one of them another address before VM {other} starts"
-            )
         return True
     finally:
         for address, owner in claims.items():
@@ -802,20 +798,27 @@ def start_clone(change: Change, vm_id: int, force: bool) -> bool:
                 del starting[address]
 
 
-def fetch_owners(addresses: set[IPAddress], own_id: int) -> list[Owner]:
-    """Return the other containers with one of these static addresses, up to the first that runs."""
-    owners = []
+def fetch_conflict(own_id: int, claims: dict[IPAddress, int]) -> tuple[str, bool]:
+    """Return which addresses a clone shares with whom, and whether one of them may be in use."""
+    shared = {address for address, other in claims.items() if other != own_id}
+    active = {claims[address]: "starting" for address in shared}  # ids and states
+    owners = set(active)
     for other in containers_on(cluster().managed_nodes()):
-        shared = addresses & other.static_addresses()
-        if not shared or other.vm_id == own_id or other.conf.flag("template"):
+        common = claims.keys() & other.static_addresses()
+        if not common or other.vm_id == own_id or other.conf.flag("template"):
             continue
-        runs = True  # if its node does not respond, it may be running
-        with suppress(ApiError):
-            runs = bool(fetch_container(other.node, other.vm_id).runs)
-        owners.append((other.vm_id, min(shared, key=str), runs))
-        if runs:
-            break
-    return owners
+        shared |= common
+        owners.add(other.vm_id)
+        try:  # one active owner is enough, and each look may take an SSH login
+            if not active and fetch_container(other.node, other.vm_id).runs:
+                active[other.vm_id] = "running"
+        except ApiError:
+            active[other.vm_id] = "unreachable, and may be running"
+    names = [f"VM {vm_id} ({state})" for vm_id, state in active.items()]
+    for vm_id in sorted(owners - active.keys()):
+        names.append(f"VM {vm_id}" if active else f"the stopped VM {vm_id}")
+    whom = ", ".join(names[:3]) + (f" and {len(names) - 3} more" if len(names) > 3 else "")
+    return f"{', '.join(sorted(map(str, shared)))} with {whom}" if shared else "", bool(active)
 
 
 @Endpoint("DELETE", "/clone/delete", "Deleted VM {vm_id}", is_heavy=True)
@@ -3192,11 +3195,15 @@ class Container:
         return {mac.upper() for mac in macs}
 
     def static_addresses(self) -> set[IPAddress]:
+        texts = self.conf.network_options("ip") + self.conf.network_options("ip6")
+        for key, value in self.conf.raw_lines:
+            if re.fullmatch(r"lxc\.net\.\d+\.ipv[46]\.address", key):
+                texts.append(value.partition(" ")[0])  # a broadcast address may follow
         addresses = set()
-        for text in self.conf.network_options("ip") + self.conf.network_options("ip6"):
+        for text in texts:
             with suppress(ValueError):  # dhcp, auto or manual
                 addresses.add(parse_ip(text.partition("/")[0]))
-        return addresses
+        return addresses - {parse_ip("0.0.0.0")}  # people write that in a raw line for DHCP
 
 
 PENDING = "pve:pending"

@@ -1308,7 +1308,14 @@ STATIC_NET = {"ip": "192.0.2.21/24", "gw": "192.0.2.1"}
             STATIC, {"ip": "192.0.2.22/24"}, True, {**STATIC_NET, "ip": "192.0.2.22/24"}, None
         ),
         "switched to DHCP": (STATIC, {"ip": "dhcp"}, True, DHCP_NET, None),
-        "address in use and start true": (STATIC, {"start": True}, True, STATIC_NET, None),
+        "address in use and start true": (
+            STATIC, {"start": True}, True, STATIC_NET, Mentions("192.0.2.21", "VM 104 (running)")
+        ),
+        "address of a stopped source and start true": (
+            {**STATIC, "running": False}, {"start": True}, True, STATIC_NET,
+            Mentions("192.0.2.21", "stopped VM 104"),
+        ),
+        "DHCP and start true": (RUNNING, {"start": True}, True, DHCP_NET, None),
         "address of a stopped source": (
             {**STATIC, "running": False}, {}, True, STATIC_NET,
             Mentions("192.0.2.21", "stopped VM 104"),
@@ -1396,18 +1403,68 @@ def test_the_address_of_a_deleted_clone_is_free_again(api):
 
 
 @table(
-    "running, data, warnings",
+    "stopped, running, owners",
     {
-        "both are stopped": (
-            False, STARTED_CLONE, [Mentions("stopped VM 104"), Mentions("stopped VM 106")]
+        "two are stopped": ([104, 106], [], "the stopped VM 104, the stopped VM 106"),
+        "the second runs": ([104], [106], "VM 106 (running), VM 104"),
+        "three": ([104], [106, 107], "VM 106 (running), VM 104, VM 107"),
+        "four": ([104, 106, 107], [108], "VM 108 (running), VM 104, VM 106 and 1 more"),
+        "forty": (
+            [104, *range(200, 239)], [],
+            "the stopped VM 104, the stopped VM 200, the stopped VM 201 and 37 more",
         ),
-        "the second runs": (True, STOPPED_CLONE, [Mentions("not started", 106)]),
     },
 )  # fmt: skip
-def test_a_stopped_owner_of_an_address_hides_no_other(api, running, data, warnings):
-    api.host.add(104, net0=static_net("192.0.2.21"))
-    api.host.add(106, running=running, net0=static_net("192.0.2.21"))
-    assert_success(change(api, "clone"), CLONED, warned(warnings, data))
+def test_one_warning_names_a_few_owners_of_an_address_and_a_running_one_first(
+    api, stopped, running, owners
+):
+    api.host.add_many(stopped, net0=static_net("192.0.2.21"))
+    api.host.add_many(running, running=True, net0=static_net("192.0.2.21"))
+    remarks = ["not started", "onboot"] if running else []
+    warning = Mentions(f"shares 192.0.2.21 with {owners};", *remarks)
+    data = STOPPED_CLONE if running else STARTED_CLONE
+    assert_success(change(api, "clone"), CLONED, warned([warning], data))
+
+
+def test_the_warning_names_all_shared_addresses_and_no_other(api):
+    net1, net2 = "name=eth1,ip=10.1.0.5/24", "name=eth2,ip6=2001:db8::5/64"
+    api.host.add(104, running=True, net0=static_net("192.0.2.21"), net1=net1, net2=net2)
+    api.host.add(106, net0=static_net("192.0.2.22"), net1="name=eth1,ip=10.1.0.6/24")
+    warning = Mentions("shares 10.1.0.5, 192.0.2.22, 2001:db8::5 with VM 104 (running), VM 106;")
+    response = change(api, "clone", ip="192.0.2.22/24")
+    assert_success(response, CLONED, warned([warning], STOPPED_CLONE))
+
+
+@table(
+    "line, address",
+    {
+        "IPv4": ("lxc.net.0.ipv4.address: 192.0.2.1/24", "192.0.2.1"),
+        "IPv6": ("lxc.net.10.ipv6.address = 2001:DB8::1/64", "2001:db8::1"),
+        "with a broadcast address": ("lxc.net.1.ipv4.address: 10.0.0.1 10.0.0.255", "10.0.0.1"),
+        "a placeholder for DHCP": ("lxc.net.0.ipv4.address: 0.0.0.0/24", None),
+        "a gateway": ("lxc.net.0.ipv4.gateway: 192.0.2.1", None),
+    },
+)
+def test_an_address_in_a_raw_line_is_shared_in_spite_of_ip(api, line, address):
+    api.host.add(104, running=True, lines=[line])
+    warning = Mentions(f"shares {address} with VM 104")
+    data = warned([warning], STOPPED_CLONE) if address else STARTED_CLONE
+    assert_success(change(api, "clone", ip="dhcp"), CLONED, data)
+
+
+@pytest.mark.parametrize("force", [True, None])
+def test_only_a_forced_start_goes_on_if_the_addresses_cannot_be_checked(start, force):
+    api = start(constants={"OUTAGE_SECONDS": 0})
+    api.host.add_many([104, 106], net0=static_net("192.0.2.21"))
+    api.host.config_path(106).unlink()
+    api.host.config_path(106).mkdir()  # reading it fails
+    response = change(api, "clone", start=force)
+    if force:
+        warning = Mentions("could not check", "address", "cannot be read")
+        assert_success(response, CLONED, warned([warning], STARTED_CLONE))
+    else:
+        assert_error(response, 500, "incomplete", details=TEXT, data=STOPPED_CLONE)
+    assert api.host.is_running(105) == bool(force)
 
 
 def test_a_clone_with_dhcp_reads_no_other_configuration(api):
@@ -6462,6 +6519,14 @@ def test_a_clones_address_is_checked_on_other_nodes(cluster, node, running, data
     cluster.host.report_container(200, status="stopped" if running else "running")  # outdated
     response = change(cluster, "clone", ip="192.0.2.71/24", gateway="192.0.2.1")
     assert_success(response, CLONED, data)
+
+
+def test_no_other_node_is_asked_once_a_running_owner_of_the_address_is_known(cluster):
+    cluster.host.add(104, **STATIC)
+    cluster.host.add(200, node="pve2", **STATIC)
+    cluster.host.inject("ssh", "pve2", stderr=NO_ROUTE + "\n")
+    warning = Mentions("with VM 104 (running), VM 200;")
+    assert_success(change(cluster, "clone", start=True), CLONED, warned([warning], STARTED_CLONE))
 
 
 def test_a_change_on_an_offline_node_is_not_attempted(cluster):
