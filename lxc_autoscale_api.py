@@ -712,7 +712,14 @@ def snapshot_if_running(change: Change) -> Iterator[str | None]:
         yield None
         return
     name = TEMPORARY_SNAPSHOT + os.urandom(4).hex()
-    created = change.pct(SNAPSHOT, name)
+    try:
+        created = change.pct(SNAPSHOT, name)
+    except ApiError as error:
+        if "snapshot feature is not available" in error.message:
+            why = f"VM {change.vm_id} is running, so its clone needs a temporary snapshot"
+            way_out = "a stopped source needs none, but one with a bind mount cannot be cloned"
+            error.message += f": {why}; {way_out}"
+        raise
     try:
         yield name
     finally:

@@ -1542,6 +1542,23 @@ def test_an_impossible_clone_is_refused_before_any_command(api, source, paramete
     assert api.host.changes() == []
 
 
+@table(
+    "stderr, error",
+    {
+        "no snapshots": (
+            "snapshot feature is not available",
+            Mentions("not available", "VM 104 is running", "stopped source", "bind mount"),
+        ),
+        "another reason": ("CT is locked (backup)", "CT is locked (backup)"),
+    },
+)
+def test_a_clone_says_why_it_needs_a_snapshot_that_is_not_possible(api, stderr, error):
+    api.host.add(104, running=True)
+    api.host.inject("snapshot", 104, stderr=stderr + "\n")
+    assert_error(change(api, "clone"), 409, "nothing_done", error=error, details=stderr)
+    assert not api.host.exists(105)
+
+
 def clone_with_any_id(api, vm_id=100):
     """Return the id that a clone gets, or None if no id is free."""
     response = change(api, "clone", vm_id, new_vm_id=None)
