@@ -2450,7 +2450,8 @@ def list_containers(tag: str = "", pool: str = "") -> Success[list[ContainerJSON
 
     A parameter that looks like a filter but is none gets 400: `vmid`, `state`, a field's name, or a
     name that begins with `pool` or `tag`, all case-insensitive. So does another endpoint's
-    parameter that has a value, and a `tag` or `pool` that is only in the body. Others are ignored.
+    parameter that has a value. Others are ignored. The same holds for a body, where `tag` and
+    `pool` must also equal the query's.
     """
     pools = require_pool(pool).by_id if pool else pools_to_show()
     containers = [
@@ -4427,16 +4428,19 @@ def sent_parameters(route: Endpoint, request: Request) -> list[tuple[str, Any]]:
     if request.path in OPEN_PATHS:
         return []  # monitors and browsers add all sorts of queries
     is_list = route.path == "/resource/vm/list"
-    if is_list and request.body:
-        refuse_filter_in_body(request.body, request.query)
     if is_list or not route.parameters:
-        # These ignore a query, unless it looks like a filter or is another endpoint's parameter.
+        # These ignore a name, unless it looks like a filter or is another endpoint's parameter.
         mistakes = {*PARAMETERS, *ALIASES} - {"tag", "pool"}
-        return [
+        in_query = parse_qsl(request.query, keep_blank_values=True)
+        in_body = parse_any_body(request.body) if is_list and request.body else []
+        sent = [
             (name, text)
-            for name, text in parse_qsl(request.query, keep_blank_values=True)
+            for name, text in in_query + in_body
             if (is_list and looks_like_a_filter(name)) or (text and name in mistakes)
         ]
+        if not set(sent) <= set(in_query):
+            raise ApiError(400, "The only filters are tag and pool, in the query and not the body")
+        return sent
     try:
         pairs = parse_qsl(
             request.query, keep_blank_values=True, errors="strict", max_num_fields=100
@@ -4460,16 +4464,13 @@ def looks_like_a_filter(name: str) -> bool:
     return name.startswith(("pool", "tag")) or name in likely_names
 
 
-def refuse_filter_in_body(body: bytes, query: str) -> None:
-    """Refuse a filter of the list that is only in the body, as JSON or as a form."""
+def parse_any_body(body: bytes) -> list[tuple[str, str]]:
+    """Return the names and values of a JSON object or a form, as a query would have them."""
     try:
-        in_body = dict(json.loads(body))
+        pairs = dict(json.loads(body)).items()
+        return [(str(name), str(value)) for name, value in pairs if value is not None]
     except (ValueError, TypeError, RecursionError):
-        in_body = dict(parse_qsl(body.decode(errors="replace"), keep_blank_values=True))
-    in_query = dict(parse_qsl(query))
-    for name in ("tag", "pool"):
-        if in_body.get(name) is not None and in_body[name] != in_query.get(name):
-            raise ApiError(400, "Send tag and pool in the query, not in the body")
+        return parse_qsl(body.decode(errors="replace"), keep_blank_values=True)
 
 
 JSON_HINT = 'the body must be an object such as {"vm_id": 104}'

@@ -3768,7 +3768,13 @@ def test_the_list_is_filtered_and_refuses_what_only_looks_like_a_filter(pools):
         "another value in the query": ("tag=www", {"tag": "prod"}, 400),
         "the same filter in the query": ("tag=www", {"tag": "www"}, [104]),
         "null": ("", {"tag": None, "pool": None}, [104, 106]),
-        "other names": ("", {"page": "tag", "status": "running"}, [104, 106]),
+        "a number that the query has too": ("tag=2024", {"tag": 2024}, [104]),
+        "a field": ("", {"status": "running"}, 400),
+        "a field beside a filter": ("tag=www", {"tag": "www", "vm_id": 104}, 400),
+        "a misspelt filter": ("", {"Tags": ["www"]}, 400),
+        "another endpoint's parameter": ("", {"container_id": 104}, 400),
+        "a field in a form": ("", b"state=stopped", 400),
+        "other names": ("", {"page": "tag", "snapshot_name": "", "status": None}, [104, 106]),
         "an empty object": ("", {}, [104, 106]),
         "no object": ("", b"null", [104, 106]),
         "no text": ("", b"\xff\x00\x80", [104, 106]),
@@ -3776,7 +3782,7 @@ def test_the_list_is_filtered_and_refuses_what_only_looks_like_a_filter(pools):
     },
 )
 def test_the_list_refuses_a_filter_in_the_body_and_ignores_the_rest(api, query, body, expected):
-    api.host.add(104, tags="www")
+    api.host.add(104, tags="www;2024")
     api.host.add(106)
     form = {"Content-Type": "application/x-www-form-urlencoded"}  # as curl -d sends any body
     response = api.request("GET", f"/resource/vm/list?{query}", body, headers=form)
