@@ -435,8 +435,7 @@ def roll_back(change: Change, vm_id: int, snapshot_name: str) -> None:
         roll_back_under_ha(change, ha, snapshot_name)
     elif ct.runs:
         try:
-            step = run_rollback(change, snapshot_name)
-            wait_until(change, vm_id, True, step)
+            wait_until(change, vm_id, True, run_rollback(change, snapshot_name))
         except ApiError:
             now = change.fetch_remains().get(vm_id)
             if now and not now.runs:
@@ -472,17 +471,17 @@ def run_rollback(change: Change, name: str) -> Step:
 
 
 def describe_differences(ct: Container, snapshot: Section) -> list[str]:
-    """Return a warning for each setting that a rollback replaces, pending changes included."""
-    old, new = ct.conf_after_restart().settings(), snapshot.settings()
-    warnings = []
-    for key in sorted(old.keys() | new.keys()):
-        is_ignored = re.fullmatch(r"description|parent|snaptime|lock|unused\d+", key)
-        if old.get(key) != new.get(key) and not is_ignored:
-            warning = f"The rollback has changed {key} of VM {ct.vm_id}"
-            if not re.fullmatch(r"env|entrypoint|lxc\..*", key):  # these may hold secrets
-                warning += f" from {old.get(key, '(not set)')} to {new.get(key, '(not set)')}"
-            warnings.append(warning)
-    return warnings
+    """Return a warning for each setting that a rollback changes, without any possible secret."""
+    conf = ct.conf_after_restart()  # a rollback also discards pending changes
+    changes = []
+    for key in sorted(conf.values.keys() | snapshot.values.keys()):
+        old, new = conf.values.get(key, "(not set)"), snapshot.values.get(key, "(not set)")
+        if old != new and not re.fullmatch(r"description|parent|snaptime|lock|unused\d+", key):
+            changes.append(key if key in ("env", "entrypoint") else f"{key} from {old} to {new}")
+    if conf.raw_lines != snapshot.raw_lines:
+        keys = {key for key, _ in set(conf.raw_lines) ^ set(snapshot.raw_lines)}
+        changes += sorted(keys) or ["the order of the raw lines"]
+    return [f"The rollback has changed {what}" for what in changes]
 
 
 @Endpoint(
@@ -824,8 +823,9 @@ def fetch_conflict(own_id: int, claims: dict[IPAddress, int]) -> tuple[str, bool
     names = [f"VM {vm_id} ({state})" for vm_id, state in active.items()]
     for vm_id in sorted(owners - active.keys()):
         names.append(f"VM {vm_id}" if active else f"the stopped VM {vm_id}")
-    whom = ", ".join(names[:3]) + (f" and {len(names) - 3} more" if len(names) > 3 else "")
-    return f"{', '.join(sorted(map(str, shared)))} with {whom}" if shared else "", bool(active)
+    more = f" and {len(names) - 3} more" if len(names) > 3 else ""
+    text = f"{', '.join(sorted(map(str, shared)))} with {', '.join(names[:3])}{more}"
+    return (text if shared else ""), bool(active)
 
 
 @Endpoint("DELETE", "/clone/delete", "Deleted VM {vm_id}", is_heavy=True)
@@ -2448,10 +2448,9 @@ def list_containers(tag: str = "", pool: str = "") -> Success[list[ContainerJSON
     The fields are those of the status. Usage is from reports up to 10 s old, which lack
     `swap_used`, `memory_shared`, the figures of `mountpoints` and, before VE 9, `pressure`.
 
-    A parameter that looks like a filter but is none gets 400: `vmid`, `state`, a field's name, or a
-    name that begins with `pool` or `tag`, all case-insensitive. So does another endpoint's
-    parameter that has a value. Others are ignored. The same holds for a body, where `tag` and
-    `pool` must also equal the query's.
+    What looks like a filter but is none gets 400, in the query or a body: `vmid`, `state`, a field,
+    or a name that begins with `pool` or `tag`, in any case. So does another endpoint's parameter
+    that has a value, and a `tag` or `pool` that is only in the body. Other names are ignored.
     """
     pools = require_pool(pool).by_id if pool else pools_to_show()
     containers = [
@@ -2840,13 +2839,6 @@ class Section(NamedTuple):
 
     def size(self, disk: str) -> int | None:
         return self.disks[disk].size if disk in self.disks else None
-
-    def settings(self) -> dict[str, object]:
-        """Return the values of all keys. That of a raw line is a list, since its key may repeat."""
-        raw: dict[str, list[str]] = defaultdict(list)
-        for key, value in self.raw_lines:
-            raw[key].append(value)
-        return {**self.values, **raw}
 
     def network_options(self, name: str) -> list[str]:
         return [options[name] for options in self.networks.values() if name in options]

@@ -1181,7 +1181,7 @@ def test_a_rollback_restores_the_configuration(api):
 
 def changed(key, old=None, new=None):
     values = f" from {old or '(not set)'} to {new or '(not set)'}" if old or new else ""
-    return f"The rollback has changed {key} of VM 104{values}"
+    return f"The rollback has changed {key}{values}"
 
 
 BIND_MOUNT = "/mnt/photos,mp=/data"
@@ -1220,6 +1220,11 @@ BIND_MOUNT = "/mnt/photos,mp=/data"
         "the first of two raw lines with one key": (
             ["lxc.idmap: u 0 1 2", "lxc.idmap: g 0 1 2"], ["lxc.idmap: g 0 1 2"],
             [changed("lxc.idmap")],
+        ),
+        "raw lines in another order": (
+            ["lxc.cap.drop:", "lxc.cap.drop: sys_time"],
+            ["lxc.cap.drop: sys_time", "lxc.cap.drop:"],
+            [changed("the order of the raw lines")],
         ),
         "what is no setting": (
             ["#new notes", "parent: old", "unused10: tank:b", "lxc.idmap = u 0 1 2"],
