@@ -85,7 +85,7 @@ from typing import (
 )
 from urllib.parse import parse_qsl, unquote
 
-VERSION = "1.6.3"
+VERSION = "1.6.4"
 CONFIG_PATH = "/etc/lxc_autoscale_ml/lxc_autoscale_api.yaml"
 SAMPLE_KEY = "your-secret-api-key"
 
@@ -519,6 +519,9 @@ def clone(
     `gateway` change only net0: a static `ip` without `gateway` keeps the source's gateway, and the
     source's static address of the other IP version is removed. `full` copies a template's disks
     instead of linking them. If a failed clone may remain, the error has its id in `data.vm_id`.
+
+    A clone that would fit can get 409 just after a deletion, if the target compresses data, or if
+    the source's usage includes zeros, deleted data (LVM-thin) or the padding of small files (ZFS).
     """
     source = change.ct
     refuse_id_or_pool(new_vm_id, pool)
@@ -865,7 +868,10 @@ def start_container(change: Change, vm_id: int) -> None:
 
 @Endpoint("POST", "/power/stop", "Stopped VM {vm_id}", needs_quorum=False)
 def stop_container(change: Change, vm_id: int) -> None:
-    """Hard stop: kill all processes of a container."""
+    """Hard stop: kill all processes of a container.
+
+    While its pre-start hook runs, a container counts as stopped, so its start is not interrupted.
+    """
     set_power(change, STOP, vm_id)
 
 
@@ -2394,7 +2400,10 @@ probing = threading.Lock()
 
 @Endpoint("GET", "/health/check")
 def check_health() -> Annotated[Response, Health]:
-    """Check that pct works."""
+    """Check that pct works.
+
+    It runs `pct list`, which blocks during a slow start of a container. The check can then fail.
+    """
     global last_health
     with probing:
         started = time.monotonic()
