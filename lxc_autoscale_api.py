@@ -447,11 +447,9 @@ def roll_back(change: Change, vm_id: int, snapshot_name: str) -> None:
 
 def run_rollback(change: Change, name: str) -> Step:
     ct, snapshot = change.ct, change.ct.snapshots()[name]
-    try:
-        if ct.runs:  # pct starts it, so that happens even if the daemon is killed meanwhile
-            step = change.pct(ROLLBACK_AND_START, name, start=True)
-        else:
-            step = change.pct(ROLLBACK, name)
+    command = ROLLBACK_AND_START if ct.runs else ROLLBACK
+    try:  # pct starts a container that ran, so that happens even if the daemon is killed meanwhile
+        step = change.pct(command, name, start=ct.runs or None)
     except ApiError as error:
         now = change.fetch_remains().get(ct.vm_id)
         if now and not describe_differences(now, snapshot):  # it failed after the rollback itself
@@ -472,16 +470,17 @@ def run_rollback(change: Change, name: str) -> Step:
 
 def describe_differences(ct: Container, snapshot: Section) -> list[str]:
     """Return a warning for each setting that a rollback changes, without any possible secret."""
-    conf = ct.conf_after_restart()  # a rollback also discards pending changes
     changes = []
-    for key in sorted(conf.values.keys() | snapshot.values.keys()):
-        old, new = conf.values.get(key, "(not set)"), snapshot.values.get(key, "(not set)")
-        if old != new and not re.fullmatch(r"description|parent|snaptime|lock|unused\d+", key):
-            changes.append(key if key in ("env", "entrypoint") else f"{key} from {old} to {new}")
-    if conf.raw_lines != snapshot.raw_lines:
-        keys = {key for key, _ in set(conf.raw_lines) ^ set(snapshot.raw_lines)}
-        changes += sorted(keys) or ["the order of the raw lines"]
-    return [f"The rollback has changed {what}" for what in changes]
+    for conf in ct.conf, ct.conf_after_restart():  # a rollback also discards pending changes
+        for key in sorted(conf.values.keys() | snapshot.values.keys()):
+            old, new = conf.values.get(key, "(not set)"), snapshot.values.get(key, "(not set)")
+            if old != new and not re.fullmatch(r"description|parent|snaptime|lock|unused\d+", key):
+                may_be_secret = key in ("env", "entrypoint")
+                changes.append(key if may_be_secret else f"{key} from {old} to {new}")
+        if conf.raw_lines != snapshot.raw_lines:
+            keys = {key for key, _ in set(conf.raw_lines) ^ set(snapshot.raw_lines)}
+            changes += sorted(keys) or ["the order of the raw lines"]
+    return [f"The rollback has changed {what}" for what in dict.fromkeys(changes)]
 
 
 @Endpoint(

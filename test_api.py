@@ -1209,6 +1209,13 @@ BIND_MOUNT = "/mnt/photos,mp=/data"
         "a pending deletion": (
             ["tags: a", "[pve:pending]", "delete: tags"], ["tags: a"], [changed("tags", None, "a")]
         ),
+        "a pending deletion does not hide the line in force": (
+            [f"mp0: {BIND_MOUNT}", "[pve:pending]", "delete: mp0"], [], [changed("mp0", BIND_MOUNT)]
+        ),
+        "a value in force and a pending one": (
+            ["swap: 1", "tags: b", "[pve:pending]", "tags: c"], ["tags: a"],
+            [changed("swap", 1), changed("tags", "b", "a"), changed("tags", "c", "a")],
+        ),
         "values that may be secrets": (
             ["entrypoint: /app --token a", "env: TOKEN=a", "lxc.environment.runtime: TOKEN=a"],
             ["entrypoint: /app --token b", "lxc.environment = TOKEN=b"],
