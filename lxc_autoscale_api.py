@@ -869,7 +869,7 @@ def start_container(change: Change, vm_id: int) -> None:
 def stop_container(change: Change, vm_id: int) -> None:
     """Hard stop: kill all processes of a container.
 
-    While its pre-start hook runs, a container counts as stopped, so its start is not interrupted.
+    During its pre-start hook, a container counts as stopped: the stop does nothing, and it starts.
     """
     set_power(change, STOP, vm_id)
 
@@ -2457,8 +2457,8 @@ def list_containers(tag: str = "", pool: str = "") -> Success[list[ContainerJSON
     `swap_used`, `memory_shared`, the figures of `mountpoints` and, before VE 9, `pressure`.
 
     What looks like a filter but is none gets 400, in the query or a body: `vmid`, `state`, a field,
-    or a name that begins with `pool` or `tag`, in any case. So does another endpoint's parameter
-    that has a value, and a `tag` or `pool` that is only in the body. Other names are ignored.
+    or a name that begins with `pool` or `tag`, all case-insensitive. So does another endpoint's
+    parameter that has a value, and a `tag` or `pool` that is only in the body. Others are ignored.
     """
     pools = require_pool(pool).by_id if pool else pools_to_show()
     containers = [
