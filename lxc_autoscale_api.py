@@ -435,7 +435,8 @@ def roll_back(change: Change, vm_id: int, snapshot_name: str) -> None:
         roll_back_under_ha(change, ha, snapshot_name)
     elif ct.runs:
         try:
-            wait_until(change, vm_id, True, run_rollback(change, snapshot_name))
+            step = run_rollback(change, snapshot_name)
+            wait_until(change, vm_id, True, step)
         except ApiError:
             now = change.fetch_remains().get(vm_id)
             if now and not now.runs:
@@ -447,8 +448,9 @@ def roll_back(change: Change, vm_id: int, snapshot_name: str) -> None:
 
 def run_rollback(change: Change, name: str) -> Step:
     ct, snapshot = change.ct, change.ct.snapshots()[name]
+    # pct starts a container that ran, so that happens even if the daemon is killed meanwhile.
     command = ROLLBACK_AND_START if ct.runs else ROLLBACK
-    try:  # pct starts a container that ran, so that happens even if the daemon is killed meanwhile
+    try:
         step = change.pct(command, name, start=ct.runs or None)
     except ApiError as error:
         now = change.fetch_remains().get(ct.vm_id)
@@ -869,7 +871,7 @@ def start_container(change: Change, vm_id: int) -> None:
 def stop_container(change: Change, vm_id: int) -> None:
     """Hard stop: kill all processes of a container.
 
-    During its pre-start hook, a container counts as stopped: the stop does nothing, and it starts.
+    While its pre-start hook runs, a container counts as stopped, so a stop then does nothing.
     """
     set_power(change, STOP, vm_id)
 
