@@ -106,6 +106,7 @@ MIN_AVAILABLE = 4 << 20  # bytes below which a file system is full; an overflow 
 
 FILE_SECONDS = 5  # for Proxmox's files to be read
 REPLACE_SECONDS = 0.2  # for a file that Proxmox replaces to be there again
+GUEST_LIST_SECONDS = 2  # for the list of guests to show a clone or a deletion
 OUTAGE_SECONDS = 30  # for /etc/pve or a node to be back, if a change has begun
 VOLUME_SECONDS = 0.9  # for the usage of a mount point, whose storage may hang
 REPORT_SECONDS = 60  # after which a node's report is too old; one comes every 10 s
@@ -554,7 +555,17 @@ def clone(
     if ip:
         set_address(change, new_vm_id, ip, gateway)
     started = start is not False and start_clone(change, new_vm_id, force=bool(start))
+    wait_for_guest_list(change, new_vm_id, is_listed=True)
     return Cloned(vm_id=new_vm_id, started=started)
+
+
+def wait_for_guest_list(change: Change, vm_id: int, is_listed: bool) -> None:
+    """Let the next request see a clone or a deletion: the kernel caches the list for a second."""
+    change.set_busy(False)
+    with suppress(ApiError):  # the change has succeeded, even if the list does not follow
+        for _ in attempts(GUEST_LIST_SECONDS, 0.05):
+            if (vm_id in guests()) == is_listed:
+                return
 
 
 def refuse_id_or_pool(new_vm_id: int, pool: str | None) -> None:
@@ -844,6 +855,7 @@ def delete_clone(change: Change, vm_id: int) -> None:
         # pct's own message proposes its option --purge, which this API does not have.
         message = f"VM {vm_id} is managed by Proxmox HA; first run: ha-manager remove ct:{vm_id}"
         raise ApiError(409, message, error.details) from None
+    wait_for_guest_list(change, vm_id, is_listed=False)
 
 
 def root_disk_refusals(ct: Container) -> str:

@@ -355,6 +355,7 @@ LIMITS = {
     "MAX_LOG_LINES": 20000,
     "FILE_SECONDS": 5,
     "REPLACE_SECONDS": 0.2,
+    "GUEST_LIST_SECONDS": 2,
     "OUTAGE_SECONDS": 30,
     "VOLUME_SECONDS": 0.9,
     "TURN_SECONDS": 60,
@@ -1635,6 +1636,58 @@ def test_the_id_of_a_deleted_container_is_reused_after_a_delay(start, seconds, n
     api.host.add_many([100, 101])
     assert change(api, "destroy", 100).status == 200
     assert clone_with_any_id(api, 101) == new_id
+
+
+def change_while_the_guest_list_is_stale(api, kind, vm_id):
+    """Check that a change of container 105 waits for the list, and return its response."""
+    with api.host.stale_guest_list():
+        response = api.background(change, api, kind, vm_id)
+        wait_until(lambda: api.host.is_running(105) == (kind == "clone"))
+        assert not concurrent.futures.wait([response], timeout=0.5).done
+    return response.result()
+
+
+def test_the_id_of_a_deleted_container_is_free_for_the_next_request(start):
+    api = start(constants={"GUEST_LIST_SECONDS": 600})
+    api.host.add(104)
+    api.host.add(105, running=True)
+    assert_success(change_while_the_guest_list_is_stale(api, "destroy", 105), "Deleted VM 105")
+    assert_success(change(api, "clone"), CLONED, STARTED_CLONE)
+
+
+def test_the_next_list_has_a_new_clone(start):
+    api = start(constants={"GUEST_LIST_SECONDS": 600})
+    api.host.add(104)
+    assert_success(change_while_the_guest_list_is_stale(api, "clone", 104), CLONED, STARTED_CLONE)
+    assert [row["vm_id"] for row in get_data(api, "/resource/vm/list")] == [104, 105]
+
+
+def test_a_change_that_waits_for_the_guest_list_counts_as_no_command(start):
+    api = start(constants={"GUEST_LIST_SECONDS": 600}, proxmox={"max_commands": 1})
+    api.host.add_many([104, 106])
+    with api.host.stale_guest_list():
+        deletion = api.background(change, api, "destroy")
+        wait_until(lambda: not api.host.exists(104))
+        assert change(api, "snapshot", 106).status == 200
+    assert deletion.result().status == 200
+
+
+def test_a_clone_and_a_deletion_succeed_if_the_guest_list_does_not_follow(start):
+    api = start(constants={"GUEST_LIST_SECONDS": 0.1})
+    api.host.add(104)
+    with api.host.stale_guest_list():
+        assert_success(change(api, "clone"), CLONED, STARTED_CLONE)
+        assert_success(change(api, "destroy"), "Deleted VM 104")
+
+
+def test_a_deletion_succeeds_if_the_guest_list_cannot_be_read_afterwards(api):
+    api.host.add(104)
+    with api.host.stale_guest_list():
+        with api.host.hold("destroy", 104):
+            deletion = api.background(change, api, "destroy")
+            api.host.wait_until_held("destroy", 104)
+            (api.host.pve / ".vmlist").unlink()
+        assert_success(deletion.result(), "Deleted VM 104")
 
 
 def test_a_clone_reports_each_warning_once_and_inherited_protection(api):

@@ -162,6 +162,8 @@ def list_guests(root):
 
 
 def write_vmlist(root):
+    if os.path.exists(f"{root}/holds/vmlist.all"):  # see Host.stale_guest_list
+        return
     with Lock(root, "vmlist"):
         rows = ",\n".join(
             f'"{vm_id}": {{ "node": "{node}", "type": "{kind}", "version": 1 }}'

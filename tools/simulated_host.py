@@ -509,6 +509,13 @@ class Host:
         finally:
             path.unlink()
 
+    @contextlib.contextmanager
+    def stale_guest_list(self):
+        """Keep .vmlist as it is until the `with` block ends, as the kernel does for a second."""
+        with self.hold("vmlist", "all"):
+            yield
+        commands.write_vmlist(self.directory)
+
     def wait_until_held(self, command, target):
         """Wait until a command is blocked by `hold`, and return its process id."""
         path = self.directory / f"state/held.{command}.{target}"
