@@ -954,6 +954,7 @@ def wait_out_start(change: Change, vm_id: int) -> Container:
 
 def wait_until(change: Change, vm_id: int, runs: bool, step: Step) -> None:
     """Wait until a container is running or stopped: pct may exit 0 although it is not."""
+    last_down[vm_id] = time.time()  # after a reboot or a rollback, nobody has seen it stopped
     if "Requesting HA" in step.printed or change.read(ha_state, vm_id):
         settle_through_ha(change, vm_id, runs, is_requested=True)
         return
@@ -2315,7 +2316,11 @@ def fetch_container(node: Node, vm_id: int) -> Container:
     # pct goes by LXC's command socket, which a start opens before it creates the cgroup.
     has_socket = f" @/var/lib/lxc/{vm_id}/command\n" in (sockets or "")
     has_processes = pid_count(counts) > 0
-    return Container(vm_id, node, text, has_socket or has_processes, has_processes)
+    runs = has_socket or has_processes
+    last_seen[vm_id, node.name] = time.time(), runs
+    if not runs:
+        last_down[vm_id] = time.time()
+    return Container(vm_id, node, text, runs, has_processes)
 
 
 def fetch_is_starting(ct: Container) -> bool:
@@ -2518,6 +2523,7 @@ def show_status(vm_id: int) -> Success[ContainerStatus]:
     - `last_backup` is null if the last backup failed, and after a migration. A clone with the id
       and name of a deleted container shows that container's backup.
     - A container on another node has only what the list has, without `addresses` and `last_backup`.
+      A start or stop by this daemon shows at once; the usage is null until the node reports it.
     """
     ct, pool = find_with_pool(vm_id)
     (observation,) = observe([ct])
@@ -3410,7 +3416,7 @@ def find_with_pool(vm_id: int) -> tuple[Container, str | None]:
     return _find(vm_id), _pools_to_show().get(vm_id)
 
 
-def is_recent(report_time: int) -> bool:
+def is_recent(report_time: float) -> bool:
     return abs(time.time() - report_time) < REPORT_SECONDS
 
 
@@ -3531,8 +3537,7 @@ def observe(containers: list[Container], measure: bool = True) -> list[Observati
             Volume(name, disk.path) for name, disk in disks if disk.storage and name != "rootfs"
         ]
         if not ct.node.local:
-            reported = (report.runs, report.usage) if report else (None, Usage())
-            observations.append(Observation(ct, volumes, *reported))
+            observations.append(Observation(ct, volumes, *remote_state(ct, report)))
             continue
         pids = pid_count(map(read_text, pid_count_files(ct.vm_id)))
         runs = pids > 0
@@ -3548,6 +3553,22 @@ def observe(containers: list[Container], measure: bool = True) -> list[Observati
     if measure and measurable:
         measure_volumes(measurable)
     return observations
+
+
+# When a change last looked at a container, and whether it was running, by its id and its node.
+last_seen: dict[tuple[int, str], tuple[float, bool]] = {}
+# When a change last found a container stopped, or restarted it. Earlier reports of usage are void.
+last_down: dict[int, float] = {}
+
+
+def remote_state(ct: Container, report: ContainerReport | None) -> tuple[bool | None, Usage]:
+    """Return whether a container on another node runs, and its usage, by the newest evidence."""
+    seen_at, runs = last_seen.get((ct.vm_id, ct.node.name), (0, False))
+    if not ct.node.online or not is_recent(seen_at) or (report and report.time > seen_at):
+        return (report.runs, report.usage) if report else (None, Usage())
+    if report and report.runs == runs and report.time > last_down.get(ct.vm_id, 0):
+        return runs, report.usage
+    return runs, Usage()
 
 
 measuring_lock = threading.Lock()

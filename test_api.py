@@ -358,6 +358,7 @@ LIMITS = {
     "GUEST_LIST_SECONDS": 2,
     "OUTAGE_SECONDS": 30,
     "VOLUME_SECONDS": 0.9,
+    "REPORT_SECONDS": 60,
     "TURN_SECONDS": 60,
     "RECORD_SECONDS": 5,
     "NEEDED_RECORD_SECONDS": 20,
@@ -6461,6 +6462,87 @@ def test_the_status_of_a_remote_container_comes_from_its_report(cluster, node, r
     assert get_data(cluster, "/resource/vm/status?vm_id=104") == expected
     assert get_data(cluster, "/resource/vm/config?vm_id=104")["cores"] == 2
     assert cluster.host.calls() == []
+
+
+def assert_remote_status(cluster, expected):
+    """Check the status of container 104 on pve2 and its row in the list, which run no command."""
+    calls = len(cluster.host.calls())
+    expected = {**expected, "node": "pve2"}
+    assert get_data(cluster, "/resource/vm/status?vm_id=104") == expected
+    assert expected in get_data(cluster, "/resource/vm/list")
+    assert len(cluster.host.calls()) == calls
+
+
+@table(
+    "container, report, kinds, expected",
+    {
+        "start": ({}, STOPPED_REPORT, ["start"], RUNNING_STATUS),
+        "start under HA": ({"ha": "stopped"}, STOPPED_REPORT, ["start"], RUNNING_STATUS),
+        "start without a report": ({}, None, ["start"], RUNNING_STATUS),
+        "somebody else has started it": (RUNNING, STOPPED_REPORT, ["start"], RUNNING_STATUS),
+        "stop": (RUNNING, REPORT, ["stop"], STOPPED_STATUS),
+        "shutdown under HA": (RUNNING_UNDER_HA, REPORT, ["shutdown"], STOPPED_STATUS),
+        "stop and start": (RUNNING, REPORT, ["stop", "start"], RUNNING_STATUS),
+        "stop and start under HA": (RUNNING_UNDER_HA, REPORT, ["stop", "start"], RUNNING_STATUS),
+        "reboot": (RUNNING, REPORT, ["reboot"], RUNNING_STATUS),
+        "rollback": (RUNNING, REPORT, ["rollback"], RUNNING_STATUS),
+        "a snapshot keeps the usage": (RUNNING, REPORT, ["snapshot"], REPORTED_STATUS),
+        "a needless start keeps the usage": (RUNNING, REPORT, ["start"], REPORTED_STATUS),
+    },
+)
+def test_a_remote_container_is_shown_as_a_change_left_it(
+    cluster, container, report, kinds, expected
+):
+    cluster.host.add(104, node="pve2", snapshots=["old"], **container)
+    if report:
+        cluster.host.report_container(104, **report)
+    for kind in kinds:
+        assert change(cluster, kind).status == 200
+    assert_remote_status(cluster, expected)
+
+
+@table("starts, expected", {"started": (True, RUNNING_STATUS), "stopped": (False, STOPPED_STATUS)})
+def test_a_remote_clone_does_not_inherit_the_report_of_its_id(cluster, starts, expected):
+    cluster.host.add(103, node="pve2")
+    cluster.host.add(104, node="pve2", running=True)
+    cluster.host.report_container(104, **REPORT)
+    assert change(cluster, "destroy").status == 200
+    response = change(cluster, "clone", 103, new_vm_id=104, new_vm_name="ct104", start=starts)
+    assert response.status == 200
+    assert_remote_status(cluster, expected)
+
+
+@table(
+    "report, expected",
+    {"running": (REPORT, REPORTED_STATUS), "stopped again": (STOPPED_REPORT, STOPPED_STATUS)},
+)
+def test_a_newer_report_replaces_what_a_change_has_seen(cluster, report, expected):
+    cluster.host.add(104, node="pve2")
+    assert change(cluster, "start").status == 200
+    cluster.host.report_container(104, age=-1, **report)  # its time has whole seconds
+    assert_remote_status(cluster, expected)
+
+
+def test_what_a_change_has_seen_is_void_once_the_node_is_offline(cluster):
+    cluster.host.add(104, node="pve2")
+    assert change(cluster, "start").status == 200
+    cluster.host.set_members(offline=["pve2"])
+    assert_remote_status(cluster, UNKNOWN_STATUS)
+
+
+def test_what_a_change_has_seen_counts_only_for_that_node(cluster):
+    cluster.host.add(104, node="pve4")
+    cluster.host.report_container(104, **REPORT)
+    assert change(cluster, "stop").status == 200
+    cluster.host.migrate(104, "pve2")
+    assert_remote_status(cluster, REPORTED_STATUS)
+
+
+def test_what_a_change_has_seen_expires_like_a_report(start):
+    cluster = start(nodes=NODES, constants={"REPORT_SECONDS": 0})
+    cluster.host.add(104, node="pve2")
+    assert change(cluster, "start").status == 200
+    assert_remote_status(cluster, UNKNOWN_STATUS)
 
 
 def test_the_report_of_one_container_is_found_among_similar_ones(cluster):
