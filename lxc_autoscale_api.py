@@ -1921,8 +1921,11 @@ STORAGE_REFUSAL = any_of(
 )
 MIGRATED = r"^Configuration file '[^']*' does not exist$"  # pct had waited for a migration
 OTHER_TASK = any_of(r"^CT is locked \((backup|migrate)\)$", MIGRATED)
-ID_IN_USE = r"(CT|VM) \d+ already exists on node"
-NOT_CLONED = any_of(OTHER_TASK, ID_IN_USE)
+ID_REFUSED = any_of(
+    r"(CT|VM) \d+ already exists on node",
+    r"^guest ID \d+ (was used before|is .* of the next-id range)$",  # with next-id: enforce=1
+)
+NOT_CLONED = any_of(OTHER_TASK, ID_REFUSED)
 MIGRATION_LOCK = r"^can't lock file '[^']*/pve-migrate-"  # a replication holds it, too
 NO_WORKER = "start(ing)? worker failed"  # pct could not fork its task (PVE::RESTEnvironment)
 NO_PID = "unable to get PID for CT|pid fd$"  # after a start: the container ran, and has exited
@@ -1940,6 +1943,7 @@ PREAMBLE = any_of(
     r"zfs error: cannot open '[^']*': no such pool$",  # Proxmox then tries to import it
     NO_MONITOR,
     r"ipcc_send_rec|creating a clone of |create (full|linked) clone of ",
+    r"(freeze|thaw) guest filesystem$",  # around a snapshot of a running container
 )
 # This line is harmless only if the storage was away: then there was nothing to clean up.
 CLEANUP = "snapshot create failed: starting cleanup$"
@@ -1988,7 +1992,7 @@ DELSNAPSHOT = Command(
 CLONE = Command(
     "pct clone",
     OTHER_TASK,
-    any_of(EARLY_CHECK, ID_IN_USE, STORAGE_REFUSAL),
+    any_of(EARLY_CHECK, ID_REFUSED, STORAGE_REFUSAL),
     locks=("disk", "create"),
 )
 ROLLBACK = Command(
@@ -2005,7 +2009,8 @@ ROLLBACK_AND_START = ROLLBACK._replace(
 )
 DESTROY = Command(
     "pct destroy",
-    EARLY_CHECK,
+    # Since pve-container 6.1.11, it checks all volumes first, and says "clone" and not "clones".
+    any_of(EARLY_CHECK, r"^base volume '[^']*' is still in use by linked clone$"),
     locks=("destroyed",),
     aftermath="Some volumes may be destroyed already. Fix the cause, and delete the rest.",
 )
@@ -2089,7 +2094,7 @@ def outcome_of(steps: list[Step], before: Containers, now: Containers) -> Outcom
 STATUSES = [
     (404, NOT_FOUND),
     (400, INVALID),
-    (409, CONFLICT),
+    (409, any_of(CONFLICT, ID_REFUSED)),
     (503, any_of(NO_QUORUM, STORAGE_AWAY, NO_WORKER, "got lock request timeout$")),
     (503, any_of("^ipcc_send_rec", "^pve cluster filesystem not online", "'/etc/pve/")),
     (
@@ -2895,6 +2900,7 @@ def parse_section(text: str) -> Section:
             raw_lines.append((found[1], found[2].strip()))
         elif found := SETTING_LINE.fullmatch(line):
             values[found[1]] = found[2].strip()
+    values.pop("meta", None)  # no setting, but an identity that pct adds at any write
     if comments:
         values["description"] = "\n".join(comments)
     for key in re.findall(r"\w+", values.pop("delete", "")):  # from [pve:pending]

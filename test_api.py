@@ -1187,6 +1187,7 @@ def changed(key, old=None, new=None):
 
 
 BIND_MOUNT = "/mnt/photos,mp=/data"
+META = "meta: rtime=1790000000000,uid=abcdefghijklmnop2345"
 
 
 @table(
@@ -1236,7 +1237,7 @@ BIND_MOUNT = "/mnt/photos,mp=/data"
             [changed("the order of the raw lines")],
         ),
         "what is no setting": (
-            ["#new notes", "parent: old", "unused10: tank:b", "lxc.idmap = u 0 1 2"],
+            ["#new notes", "parent: old", "unused10: tank:b", META, "lxc.idmap = u 0 1 2"],
             ["#old notes", "parent: older", "snaptime: 1", "lxc.idmap: u 0 1 2"],
             [],
         ),
@@ -4319,6 +4320,7 @@ def test_a_ceph_that_goes_away_after_the_image_has_grown_is_incomplete(api):
 
 DATA_DISK = {"mp0": "tank:basevol-104-disk-1,mp=/srv,size=1G"}
 LINKED_CLONES = "base volume 'basevol-104-disk-{}' is still in use by linked clones"
+LINKED_CLONE = "base volume 'tank:basevol-104-disk-1' is still in use by linked clone"  # VE 9.3
 
 
 @table(
@@ -4326,6 +4328,7 @@ LINKED_CLONES = "base volume 'basevol-104-disk-{}' is still in use by linked clo
     {
         "clones of the root disk": (DATA_DISK, LINKED_CLONES.format(0), 409, "nothing_done"),
         "clones of a data disk": (DATA_DISK, LINKED_CLONES.format(1), 409, "incomplete"),
+        "all disks were checked first": (DATA_DISK, LINKED_CLONE, 409, "nothing_done"),
         "the storage of two volumes is away": (DATA_DISK, NO_ZFS, 500, "incomplete"),
         "only the root disk is there": ({"mp0": "a:b,mp=/srv"}, NO_ZFS, 503, "nothing_done"),
         "a bind mount is no volume": ({"mp0": "/srv,mp=/srv"}, NO_CEPH, 503, "nothing_done"),
@@ -4339,6 +4342,50 @@ def test_a_deletion_has_done_nothing_only_if_the_root_disk_stopped_it(
     api.host.add(104, template=1, rootfs="tank:basevol-104-disk-0,size=8G", **settings)
     api.host.inject("destroy", 104, stderr=stderr + "\n")
     assert_error(change(api, "destroy"), status, outcome, error=stderr, details=TEXT)
+
+
+def test_a_deletion_warns_of_a_volume_that_stays(api):
+    warning = f"WARN: failed to delete mountpoint volume nas:104/vm-104-disk-0.raw: {OFFLINE}"
+    api.host.add(104)
+    api.host.inject("destroy", 104, stdout=warning + "\n", works=True, **EXITS_0)
+    assert_success(change(api, "destroy"), "Deleted VM 104", {"warnings": [warning]})
+
+
+@pytest.mark.parametrize("running", [False, True])
+@pytest.mark.parametrize(
+    "error",
+    [
+        "guest ID 105 was used before",
+        "guest ID 105 is below the lower boundary 200 of the next-id range",
+        "guest ID 105 is not below the upper boundary 105 of the next-id range",
+    ],
+)
+def test_a_clone_whose_id_proxmox_refuses_has_done_nothing(fail_change, running, error):
+    response = fail_change("clone", running, error, {})
+    assert_error(response, 409, "nothing_done", error=error, details=error)
+
+
+def test_a_refused_id_is_not_blamed_on_the_storage_if_the_source_stays_locked(fail_change):
+    response = fail_change("clone", False, "guest ID 105 was used before", {"lock": "disk"})
+    assert_error(response, 409, "incomplete", details=Mentions("pct unlock 104"))
+    assert "storage" not in response.body["details"]
+
+
+def test_a_refused_clone_that_gives_its_source_an_identity_has_done_nothing(api):
+    error = "unable to clone mountpoint 'mp0' (type bind)"
+    api.host.add(104)
+    api.host.inject("clone", 104, stderr=error + "\n")
+    with api.host.hold("clone", 104):
+        clone = api.background(change, api, "clone")
+        api.host.wait_until_held("clone", 104)
+        api.host.append_to_config(104, META)
+    assert_error(clone.result(), 409, "nothing_done", error=error, details=error)
+
+
+def test_a_snapshot_that_only_froze_and_thawed_has_done_nothing(fail_change):
+    stdout = f"freeze guest filesystem\nthaw guest filesystem\n{CLEANUP}"
+    response = fail_change("snapshot", True, OFFLINE, {"stdout": stdout})
+    assert_error(response, 503, "nothing_done", error=OFFLINE, details=TEXT)
 
 
 def test_a_volume_of_another_container_is_not_grown(api):
@@ -9253,7 +9300,11 @@ NEAR_MISSES = {
         ("can't resize this image format", "can't resize this file system"),
         ("btrfs quotas are currently not supported", "btrfs quota rescan failed"),
     ],
-    "CLONE": [("CT 105 already exists on node 'a'", "volume 'vm-105-disk-0' already exists")],
+    "CLONE": [
+        ("CT 105 already exists on node 'a'", "volume 'vm-105-disk-0' already exists"),
+        ("guest ID 105 was used before", "clone failed: guest ID 105 was used before"),
+    ],
+    "DESTROY": [(LINKED_CLONE, f"{LINKED_CLONE}s")],
     "SET_LIVE": [(NO_PID, "unable to get memory usage"), ("open /proc/7 pid fd", "pid fd closed")],
     "ROLLBACK": [(MIGRATION_LOCK, f"start failed: {MIGRATION_LOCK}")],
     "ROLLBACK_AND_START": [(BACKUP_LOCK, f"start failed: {BACKUP_LOCK}")],
@@ -9302,6 +9353,7 @@ def test_only_another_task_proves_a_refusal_despite_a_change(name, refusal, near
         (COPYING, "creating a filesystem"),
         ("create linked clone of mount point", "clone base-104-disk-0: created"),
         (CLEANUP, CLEANUP.replace("\n", " failed")),
+        ("freeze guest filesystem\nthaw guest filesystem", "thaw guest filesystem failed"),
         (NO_MONITOR, f"rbd snap rm error: {NO_MONITOR}"),
         (LOCK_WAIT, "TASK OK"),
     ],
