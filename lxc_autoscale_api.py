@@ -585,13 +585,15 @@ def free_ids() -> Iterator[int]:
     ids: Iterable[int] = sorted(rules.allowed)
     if not rules.allowed:
         found = re.search(r"(?m)^next-id:(.*)", read_pve("datacenter.cfg"))
-        limits = parse_properties(found[1].strip() if found else "")
-        lower = to_int(limits.get("lower")) or MIN_ID
-        upper = to_int(limits.get("upper")) or MAX_ID + 1  # exclusive
+        options = parse_properties(found[1].strip() if found else "")
+        lower = to_int(options.get("lower")) or MIN_ID
+        upper = to_int(options.get("upper")) or MAX_ID + 1  # exclusive
         if lower > MAX_ID:
             cause = f"next-id in datacenter.cfg starts at {lower}, but ids above {MAX_ID}"
             raise ApiError(409, f"{cause} cannot be used with this API; send new_vm_id")
-        ids = range(lower, min(upper, MAX_ID + 1))
+        is_unique = BOOLEANS.get(options.get("unique", "").lower())
+        used = read_pve("virtual-guest/used-guest-ids") if is_unique else ""
+        ids = chain(*unused_ranges(used, lower, min(upper, MAX_ID + 1)))
     # A clone that fails late stays in its pool, whose keys would reach the next one with that id.
     taken = {*guests(), *resource_pools().by_id, *rules.protected, *rules.clone_only}
     return (vm_id for vm_id in ids if vm_id not in taken)
@@ -2981,6 +2983,15 @@ def parse_resource_pools(text: str) -> ResourcePools:
             for vm_id in filter(None, map(to_int, re.split(r"[,;\s]+", members))):
                 pools.by_id.setdefault(vm_id, name)
     return pools
+
+
+def unused_ranges(text: str, lower: int, upper: int) -> Iterator[range]:
+    """Yield the gaps between the lines `104` and `100-103` of used-guest-ids (PVE::GuestID)."""
+    lines = re.findall(r"(?m)^([0-9]{1,18})(?:-([0-9]{1,18}))?$", text)
+    for first, last in sorted((int(first), int(last or first)) for first, last in lines):
+        yield range(lower, min(first, upper))
+        lower = max(lower, first, last + 1)  # a reversed range has no ids
+    yield range(lower, upper)
 
 
 def parse_size(text: str) -> int | None:

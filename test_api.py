@@ -1614,6 +1614,29 @@ def test_a_clone_gets_no_id_that_the_api_cannot_address(start):
     assert [clone_with_any_id(api), clone_with_any_id(api)] == [999999, None]
 
 
+@table(
+    "options, used, allowed, new_id",
+    {
+        "used ids are skipped": ("unique=1", "100-103\n105\n", [], 106),
+        "another spelling": ("lower=200,unique=Yes", "200\n", [], 201),
+        "a line spans a million ids": ("unique=1", "100-999998\n", [], 999999),
+        "all are used": ("unique=1", "100-999999999\n", [], None),
+        "the list is missing": ("unique=1", None, [], 100),
+        "unique is off": ("unique=0", "100-103\n", [], 100),
+        "unique is not set": ("lower=101", "100-103\n", [], 101),
+        "allowed overrides next-id": ("unique=1", "100-110\n", [104, 107], 107),
+    },
+)
+def test_a_clone_gets_no_used_id_if_ids_must_be_unique(start, options, used, allowed, new_id):
+    api = start(containers={"allowed": allowed})
+    api.host.add(104)
+    write_file(api.host.pve / "datacenter.cfg", f"next-id: {options}\n")
+    if used:
+        (api.host.pve / "virtual-guest").mkdir()
+        write_file(api.host.pve / "virtual-guest/used-guest-ids", used)
+    assert clone_with_any_id(api, 104) == new_id
+
+
 def test_a_next_id_above_the_apis_range_requires_an_explicit_id(api):
     api.host.add(104)
     write_file(api.host.pve / "datacenter.cfg", "next-id: lower=1000000,upper=1999999\n")
@@ -8973,6 +8996,20 @@ def test_random_damage_in_a_configuration_does_not_affect_a_later_setting():
     pieces = [*(f"\n{key}: " for key in keys), "size=", "9" * 5000, *"019.,=:#%G []²٤\r\u2028"]
     for damage in random_texts(pieces):
         assert module.parse_section(f"{damage}\nswap: 7\n").swap == 7 * MIB, damage
+
+
+def test_the_unused_ids_are_those_that_no_valid_line_covers():
+    generator = random.Random(1)
+    for _ in range(500):
+        # The ranges may overlap, be reversed, and come in any order.
+        pairs = [generator.choices(range(100, 130), k=2) for _ in range(generator.randrange(4))]
+        singles = generator.choices(range(100, 130), k=generator.randrange(4))
+        lines = [*(f"{first}-{last}" for first, last in pairs), *map(str, singles)]
+        lines += ["", "110-", "-111", "#112", "113 ", "9" * 5000]
+        generator.shuffle(lines)
+        used = set(singles).union(*(range(first, last + 1) for first, last in pairs))
+        gaps = module.unused_ranges("\n".join(lines), 105, 125)
+        assert [vm_id for gap in gaps for vm_id in gap] == sorted(set(range(105, 125)) - used)
 
 
 # Pure functions: labels of metrics
