@@ -2482,9 +2482,10 @@ def list_containers(tag: str = "", pool: str = "") -> Success[list[ContainerJSON
     The fields are those of the status. Usage is from reports up to 10 s old, which lack
     `swap_used`, `memory_shared`, the figures of `mountpoints` and, before VE 9, `pressure`.
 
-    What looks like a filter but is none gets 400, in the query or a body: `vmid`, `state`, a field,
-    or a name that begins with `pool` or `tag`, all case-insensitive. So does another endpoint's
-    parameter that has a value, and a `tag` or `pool` that is only in the body. Others are ignored.
+    What looks like a filter but is none gets 400: `vmid`, `state`, a field, or a name that
+    begins with `pool` or `tag`, all case-insensitive. So does another endpoint's parameter with a
+    value in the query, and a `tag` or `pool` that is only in the body. Other names are ignored, and
+    in a body so is any other name whose value is an empty string or list.
     """
     pools = require_pool(pool).by_id if pool else pools_to_show()
     containers = [
@@ -4481,18 +4482,16 @@ def sent_parameters(route: Endpoint, request: Request) -> list[tuple[str, Any]]:
         return []  # monitors and browsers add all sorts of queries
     is_list = route.path == "/resource/vm/list"
     if is_list or not route.parameters:
+        in_query = parse_qsl(request.query, keep_blank_values=True)
+        if is_list and request.body and not filters_in_body(request.body) <= set(in_query):
+            raise ApiError(400, "The only filters are tag and pool, in the query and not the body")
         # These ignore a name, unless it looks like a filter or is another endpoint's parameter.
         mistakes = {*PARAMETERS, *ALIASES} - {"tag", "pool"}
-        in_query = parse_qsl(request.query, keep_blank_values=True)
-        in_body = parse_any_body(request.body) if is_list and request.body else []
-        sent = [
+        return [
             (name, text)
-            for name, text in in_query + in_body
+            for name, text in in_query
             if (is_list and looks_like_a_filter(name)) or (text and name in mistakes)
         ]
-        if not set(sent) <= set(in_query):
-            raise ApiError(400, "The only filters are tag and pool, in the query and not the body")
-        return sent
     try:
         pairs = parse_qsl(
             request.query, keep_blank_values=True, errors="strict", max_num_fields=100
@@ -4516,13 +4515,19 @@ def looks_like_a_filter(name: str) -> bool:
     return name.startswith(("pool", "tag")) or name in likely_names
 
 
-def parse_any_body(body: bytes) -> list[tuple[str, str]]:
-    """Return the names and values of a JSON object or a form, as a query would have them."""
+def filters_in_body(body: bytes) -> set[tuple[str, str]]:
+    """Return what looks like a filter in a JSON object or a form, as a query would have it."""
     try:
-        pairs = dict(json.loads(body)).items()
-        return [(str(name), str(value)) for name, value in pairs if value is not None]
+        items = dict(json.loads(body)).items()
+        pairs = [(str(name), str(value)) for name, value in items if value is not None]
     except (ValueError, TypeError, RecursionError):
-        return parse_qsl(body.decode(errors="replace"), keep_blank_values=True)
+        pairs = parse_qsl(body.decode(errors="replace"), keep_blank_values=True)
+    return {
+        (name, text)
+        for name, text in pairs
+        if looks_like_a_filter(ALIASES.get(name, name))
+        if name in ("tag", "pool") or text not in ("", "[]")
+    }
 
 
 JSON_HINT = 'the body must be an object such as {"vm_id": 104}'
