@@ -472,18 +472,31 @@ def run_rollback(change: Change, name: str) -> Step:
 
 
 def describe_differences(ct: Container, snapshot: Section) -> list[str]:
-    """Return a warning for each setting that a rollback changes, without any possible secret."""
-    changes = []
-    for conf in ct.conf, ct.conf_after_restart():  # a rollback also discards pending changes
-        for key in sorted(conf.values.keys() | snapshot.values.keys()):
-            old, new = conf.values.get(key, "(not set)"), snapshot.values.get(key, "(not set)")
-            if old != new and not re.fullmatch(r"description|parent|snaptime|lock|unused\d+", key):
-                may_be_secret = key in ("env", "entrypoint")
-                changes.append(key if may_be_secret else f"{key} from {old} to {new}")
-        if conf.raw_lines != snapshot.raw_lines:
-            keys = {key for key, _ in set(conf.raw_lines) ^ set(snapshot.raw_lines)}
-            changes += sorted(keys) or ["the order of the raw lines"]
-    return [f"The rollback has changed {what}" for what in dict.fromkeys(changes)]
+    """Return a warning for each setting that a rollback changes, and each pending one it drops."""
+    pending = ct.conf_after_restart()
+    not_in_snapshot = differences(pending, snapshot)
+    changes = [f"changed {what}" for what in differences(ct.conf, snapshot).values()]
+    for key, what in differences(ct.conf, pending).items():
+        if key in not_in_snapshot:
+            changes.append(f"discarded the pending change of {what}")
+    return [f"The rollback has {what}" for what in changes]
+
+
+def differences(before: Section, after: Section) -> dict[str, str]:
+    """Describe each setting that differs, by its key, without any possible secret."""
+    found = {}
+    for key in sorted(before.values.keys() | after.values.keys()):
+        old, new = before.values.get(key, "(not set)"), after.values.get(key, "(not set)")
+        if old == new or re.fullmatch(r"description|parent|snaptime|lock|unused\d+", key):
+            continue
+        if key in ("env", "entrypoint"):
+            found[key] = key
+        elif sorted(old.split(",")) != sorted(new.split(",")):  # options may come in any order
+            found[key] = f"{key} from {old} to {new}"
+    if before.raw_lines != after.raw_lines:
+        keys = {key for key, _ in set(before.raw_lines) ^ set(after.raw_lines)}
+        found |= {key: key for key in sorted(keys) or ["the order of the raw lines"]}
+    return found
 
 
 @Endpoint(
@@ -3233,7 +3246,11 @@ class Container:
     def conf_after_restart(self) -> Section:
         """Return its settings with the pending changes applied."""
         sections = split_sections(self.text)
-        return parse_section_cached(sections[""] + sections.get(PENDING, ""))
+        own, pending = sections[""], sections.get(PENDING, "")
+        # VE 9 stores env as raw lines, which a pending change replaces all together.
+        if re.search(r"(?m)^(lxc\.environment\.runtime|delete:.*\benv)\b", pending):
+            own = re.sub(r"(?m)^lxc\.environment\.runtime\b.*", "", own)
+        return parse_section_cached(own + pending)
 
     def mac_addresses(self) -> set[str]:
         """Return what identifies a container. Its snapshots count, since it may be rolled back."""

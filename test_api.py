@@ -1186,6 +1186,11 @@ def changed(key, old=None, new=None):
     return f"The rollback has changed {key}{values}"
 
 
+def discarded(key, old=None, new=None):
+    return changed(key, old, new).replace("changed", "discarded the pending change of")
+
+
+ENV = "lxc.environment.runtime"
 BIND_MOUNT = "/mnt/photos,mp=/data"
 META = "meta: rtime=1790000000000,uid=abcdefghijklmnop2345"
 
@@ -1207,17 +1212,39 @@ META = "meta: rtime=1790000000000,uid=abcdefghijklmnop2345"
             [changed("mp0", "tank:a,size=0T", "tank:a,size=3G")],
         ),
         "a pending change": (
-            ["tags: a", "[pve:pending]", "tags: b"], ["tags: a"], [changed("tags", "b", "a")]
+            ["tags: a", "[pve:pending]", "tags: b"], ["tags: a"], [discarded("tags", "a", "b")]
         ),
         "a pending deletion": (
-            ["tags: a", "[pve:pending]", "delete: tags"], ["tags: a"], [changed("tags", None, "a")]
+            ["tags: a", "[pve:pending]", "delete: tags"], ["tags: a"], [discarded("tags", "a")]
+        ),
+        "a pending value that the snapshot has": (
+            ["tags: a", "[pve:pending]", "tags: b"], ["tags: b"], [changed("tags", "a", "b")]
+        ),
+        "a pending deletion of env": (
+            [f"{ENV}: A=1", "[pve:pending]", "delete: dev0,env"], [f"{ENV}: A=1"], [discarded(ENV)]
+        ),
+        "a pending env with fewer variables": (
+            [f"{ENV}: A=1", f"{ENV}: B=2", "[pve:pending]", f"{ENV}: A=1"],
+            [f"{ENV}: A=1", f"{ENV}: B=2"],
+            [discarded(ENV)],
+        ),
+        "another pending change keeps env": (
+            [f"{ENV}: A=1", "[pve:pending]", "tags: env"], [f"{ENV}: A=1"],
+            [discarded("tags", None, "env")],
+        ),
+        "a pending secret": (["[pve:pending]", "entrypoint: /a"], [], [discarded("entrypoint")]),
+        "options in another order": (
+            ["features: nesting=1,keyctl=1"], ["features: keyctl=1,nesting=1"], []
+        ),
+        "a command has no options": (
+            ["entrypoint: /app a,b,c"], ["entrypoint: /app a,c,b"], [changed("entrypoint")]
         ),
         "a pending deletion does not hide the line in force": (
             [f"mp0: {BIND_MOUNT}", "[pve:pending]", "delete: mp0"], [], [changed("mp0", BIND_MOUNT)]
         ),
         "a value in force and a pending one": (
             ["swap: 1", "tags: b", "[pve:pending]", "tags: c"], ["tags: a"],
-            [changed("swap", 1), changed("tags", "b", "a"), changed("tags", "c", "a")],
+            [changed("swap", 1), changed("tags", "b", "a"), discarded("tags", "b", "c")],
         ),
         "values that may be secrets": (
             ["entrypoint: /app --token a", "env: TOKEN=a", "lxc.environment.runtime: TOKEN=a"],
