@@ -8546,6 +8546,11 @@ def test_the_readmes_alerts_name_the_containers_that_are_in_trouble(tmp_path):
         ]
         named = f',name="{name}"' if name else ""
         firing.append({"labels": f'{{alertname="LxcScalingFails"{named}}}', "value": 1})
+    series = [  # two jobs scrape the same node
+        {**each, "series": each["series"].replace("{", f'{{job="{job}",')}
+        for job in ("old", "new")
+        for each in series
+    ]
     query = 'group by (alertname, name) (ALERTS{alertstate="firing"})'
     checks = [{"expr": query, "eval_time": "7h", "exp_samples": firing}]
     test = {"interval": "1m", "input_series": series, "promql_expr_test": checks}
