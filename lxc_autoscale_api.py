@@ -2496,9 +2496,9 @@ def list_containers(tag: str = "", pool: str = "") -> Success[list[ContainerJSON
     `swap_used`, `memory_shared`, the figures of `mountpoints` and, before VE 9, `pressure`.
 
     What looks like a filter but is none gets 400: `vmid`, `state`, a field, or a name that
-    begins with `pool` or `tag`, all case-insensitive. So does another endpoint's parameter with a
-    value in the query, and a `tag` or `pool` that is only in the body. Other names are ignored, and
-    in a body so is any other name whose value is an empty string or list.
+    begins with `pool` or `tag`, all case-insensitive. So does `container_id`, another endpoint's
+    parameter with a value in the query, and a `tag` or `pool` that is only in the body. Other names
+    are ignored. So is an empty string or list in a body, except as `tag` or `pool`.
     """
     pools = require_pool(pool).by_id if pool else pools_to_show()
     containers = [
@@ -2544,7 +2544,7 @@ def show_status(vm_id: int) -> Success[ContainerStatus]:
     - `last_backup` is null if the last backup failed, and after a migration. A clone with the id
       and name of a deleted container shows that container's backup.
     - A container on another node has only what the list has, without `addresses` and `last_backup`.
-      A start or stop by this daemon shows at once; the usage is null until the node reports it.
+      A start or stop by this daemon shows at once. After a start, usage is null for up to 10 s.
     """
     ct, pool = find_with_pool(vm_id)
     (observation,) = observe([ct])
@@ -3572,12 +3572,12 @@ def observe(containers: list[Container], measure: bool = True) -> list[Observati
             Volume(name, disk.path) for name, disk in disks if disk.storage and name != "rootfs"
         ]
         if not ct.node.local:
-            observations.append(Observation(ct, volumes, *remote_state(ct, report)))
+            runs = runs_on_other_node(ct, report)
+            observations.append(Observation(ct, volumes, runs, reported_usage(ct, runs, report)))
             continue
         pids = pid_count(map(read_text, pid_count_files(ct.vm_id)))
         runs = pids > 0
-        # A report from before its last start or stop is void.
-        usage = report.usage if report and report.runs == runs else Usage()
+        usage = reported_usage(ct, runs, report)
         if runs and measure:
             measured = read_cgroup(ct.vm_id, pids, traffic.get(ct.vm_id))
             usage = Usage._make(old if new is None else new for new, old in zip(measured, usage))
@@ -3592,18 +3592,23 @@ def observe(containers: list[Container], measure: bool = True) -> list[Observati
 
 # When a change last looked at a container, and whether it was running, by its id and its node.
 last_seen: dict[tuple[int, str], tuple[float, bool]] = {}
-# When a change last found a container stopped, or restarted it. Earlier reports of usage are void.
-last_down: dict[int, float] = {}
+last_down: dict[int, float] = {}  # when a change last found it stopped, or restarted it
 
 
-def remote_state(ct: Container, report: ContainerReport | None) -> tuple[bool | None, Usage]:
-    """Return whether a container on another node runs, and its usage, by the newest evidence."""
+def runs_on_other_node(ct: Container, report: ContainerReport | None) -> bool | None:
+    """Go by the last report, unless a change has looked since. The nodes' clocks must agree."""
     seen_at, runs = last_seen.get((ct.vm_id, ct.node.name), (0, False))
-    if not ct.node.online or not is_recent(seen_at) or (report and report.time > seen_at):
-        return (report.runs, report.usage) if report else (None, Usage())
-    if report and report.runs == runs and report.time > last_down.get(ct.vm_id, 0):
-        return runs, report.usage
-    return runs, Usage()
+    if ct.node.online and is_recent(seen_at) and (not report or report.time <= seen_at):
+        return runs
+    return report.runs if report else None
+
+
+def reported_usage(ct: Container, runs: bool | None, report: ContainerReport | None) -> Usage:
+    """A report from before a container's last start or stop is void."""
+    down = last_down.get(ct.vm_id, 0)  # it counts only while recent, in case the clock is set back
+    if not report or report.runs != runs or (runs and report.time <= down and is_recent(down)):
+        return Usage()
+    return report.usage
 
 
 measuring_lock = threading.Lock()

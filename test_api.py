@@ -2742,6 +2742,15 @@ def test_the_status_of_a_local_container_is_read_from_files(api, container, repo
     assert api.host.calls() == []
 
 
+def test_a_local_clone_does_not_inherit_the_usage_of_its_id(api):
+    api.host.add(103)
+    api.host.add(104, running=True)
+    api.host.report_container(104, **REPORT)
+    assert change(api, "destroy").status == 200
+    assert change(api, "clone", 103, new_vm_id=104, new_vm_name="ct104").status == 200
+    assert get_data(api, "/resource/vm/list")[1] == RUNNING_STATUS
+
+
 def test_the_list_is_sorted_and_has_no_virtual_machines(api):
     api.host.add_many([1000, 104, 200])
     api.host.add_virtual_machine(150)
@@ -6637,7 +6646,7 @@ def test_what_a_change_has_seen_counts_only_for_that_node(cluster):
     cluster.host.report_container(104, **REPORT)
     assert change(cluster, "stop").status == 200
     cluster.host.migrate(104, "pve2")
-    assert_remote_status(cluster, REPORTED_STATUS)
+    assert_remote_status(cluster, RUNNING_STATUS)
 
 
 def test_what_a_change_has_seen_expires_like_a_report(start):
