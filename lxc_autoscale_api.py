@@ -455,8 +455,8 @@ def run_rollback(change: Change, name: str) -> Step:
         step = change.pct(command, name, start=ct.runs or None)
     except ApiError as error:
         now = change.fetch_remains().get(ct.vm_id)
-        if now and not describe_differences(now, snapshot):  # it failed after the rollback itself
-            change.warnings += describe_differences(ct, snapshot)
+        if now and not rollback_warnings(now, snapshot):  # it failed after the rollback itself
+            change.warnings += rollback_warnings(ct, snapshot)
         # LVM-thin removes a volume, and then creates it from the snapshot. If that fails, so does
         # every later rollback and start (volume_snapshot_rollback in PVE::Storage::LvmThinPlugin).
         first = re.search(rf"lvm rollback '(\S+)/snap_(\S+)_{name}' error", error.message)
@@ -467,17 +467,17 @@ def run_rollback(change: Change, name: str) -> Step:
             create = f"lvcreate -kn -n {volume} -s {group}/snap_{volume}_{name}"
             change.repairs.append(f"{create} && pct rollback {change.vm_id} {name}")
         raise
-    change.warnings += describe_differences(ct, snapshot)
+    change.warnings += rollback_warnings(ct, snapshot)
     return step
 
 
-def describe_differences(ct: Container, snapshot: Section) -> list[str]:
+def rollback_warnings(ct: Container, snapshot: Section) -> list[str]:
     """Return a warning for each setting that a rollback changes, and each pending one it drops."""
     pending = ct.conf_after_restart()
     not_in_snapshot = differences(pending, snapshot)
     changes = [f"changed {what}" for what in differences(ct.conf, snapshot).values()]
     for key, what in differences(ct.conf, pending).items():
-        if key in not_in_snapshot:
+        if key in not_in_snapshot:  # otherwise the rollback has set the pending value
             changes.append(f"discarded the pending change of {what}")
     return [f"The rollback has {what}" for what in changes]
 
@@ -969,7 +969,7 @@ def wait_out_start(change: Change, vm_id: int) -> Container:
 
 def wait_until(change: Change, vm_id: int, runs: bool, step: Step) -> None:
     """Wait until a container is running or stopped: pct may exit 0 although it is not."""
-    last_down[vm_id] = time.time()  # after a reboot or a rollback, nobody has seen it stopped
+    last_down[vm_id] = time.time()  # a reboot or a rollback stops it between two looks
     if "Requesting HA" in step.printed or change.read(ha_state, vm_id):
         settle_through_ha(change, vm_id, runs, is_requested=True)
         return
@@ -2916,7 +2916,7 @@ def parse_section(text: str) -> Section:
             raw_lines.append((found[1], found[2].strip()))
         elif found := SETTING_LINE.fullmatch(line):
             values[found[1]] = found[2].strip()
-    values.pop("meta", None)  # no setting, but an identity that pct adds at any write
+    values.pop("meta", None)  # this is not a setting, but an identity that pct adds at any write
     if comments:
         values["description"] = "\n".join(comments)
     for key in re.findall(r"\w+", values.pop("delete", "")):  # from [pve:pending]
@@ -3604,11 +3604,12 @@ def runs_on_other_node(ct: Container, report: ContainerReport | None) -> bool | 
 
 
 def reported_usage(ct: Container, runs: bool | None, report: ContainerReport | None) -> Usage:
-    """A report from before a container's last start or stop is void."""
-    down = last_down.get(ct.vm_id, 0)  # it counts only while recent, in case the clock is set back
-    if not report or report.runs != runs or (runs and report.time <= down and is_recent(down)):
+    """Return the usage in a report, unless that predates the container's last start or stop."""
+    if not report or report.runs != runs:
         return Usage()
-    return report.usage
+    down_at = last_down.get(ct.vm_id, 0)
+    has_restarted = report.time <= down_at and is_recent(down_at)  # the clock may be set back
+    return Usage() if runs and has_restarted else report.usage
 
 
 measuring_lock = threading.Lock()
@@ -4548,7 +4549,7 @@ def filters_in_body(body: bytes) -> set[tuple[str, str]]:
         (name, text)
         for name, text in pairs
         if looks_like_a_filter(ALIASES.get(name, name))
-        if name in ("tag", "pool") or text not in ("", "[]")
+        if name in ("tag", "pool") or text not in ("", "[]")  # an empty string or list
     }
 
 
