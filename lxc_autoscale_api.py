@@ -110,6 +110,7 @@ GUEST_LIST_SECONDS = 2  # for the list of guests to show a clone or a deletion
 OUTAGE_SECONDS = 30  # for /etc/pve or a node to be back, if a change has begun
 VOLUME_SECONDS = 0.9  # for the usage of a mount point, whose storage may hang
 REPORT_SECONDS = 60  # after which a node's report is too old; one comes every 10 s
+WARM_UP_SECONDS = 15  # of a container's uptime, before the CPU share in its report is right
 RECORD_SECONDS = 5  # for the record of an operation to be written
 NEEDED_RECORD_SECONDS = 20  # the same, if the change must not begin without it
 TURN_SECONDS = 60  # for an operation to wait for its turn
@@ -282,7 +283,11 @@ ENDPOINTS: dict[str, Endpoint] = {}
 def set_cores(change: Change, vm_id: int, cores: int) -> None:
     """Set a container's number of CPU cores."""
     cpulimit, node_cpus = change.ct.conf.cpulimit, cpus_of(change.node)
+    may_stay_unapplied = change.ct.runs and not is_recent(report_of(change.node).time)
     change.pct(SET, cores=cores)
+    if may_stay_unapplied:
+        cause = f"pvestatd on node '{change.node.name}' has sent no recent report"
+        change.warn(f"VM {vm_id} may keep its old cores: {cause}, and only it applies new ones")
     if cpulimit and cpulimit < cores:
         change.warn(f"VM {vm_id} is still limited to {cpulimit:g} cores (cpulimit)")
     if node_cpus and node_cpus < cores:
@@ -2535,11 +2540,12 @@ def show_status(vm_id: int) -> Success[ContainerStatus]:
     """Show a container's state, usage and IP addresses.
 
     - `cores` is null without a limit. `cpu` is the lower of `cores` and cpulimit, and `cpu_usage`
-      the percentage of that used in the last 10 s.
+      the percentage of that used in the last 10 s. It can exceed 100 after scaling down, and is
+      null for up to 25 s after a start, and in the first report after pvestatd restarts.
     - `memory_used` excludes the page cache and tmpfs. `memory_shared` is tmpfs, which also counts
       towards the limit.
-    - `pressure` is the percentage of the last 10 s in which a task stalled. Without CPU pressure,
-      more cores do not help.
+    - `pressure` is a moving average of the percentage of time in which a task stalled. Without CPU
+      pressure, more cores do not help.
     - `addresses` starts with the one at which others reach it, and is empty until there is one.
     - `last_backup` is null if the last backup failed, and after a migration. A clone with the id
       and name of a deleted container shows that container's backup.
@@ -2559,10 +2565,10 @@ def status_of(observation: Observation, pool: str | None) -> ContainerStatus:
     if runs and ct.node.local and (pid := init_of(ct.vm_id)):
         addresses = addresses_of(pid, conf.network_options("name"), ct.static_addresses())
         uptime = uptime_of(pid)
-    share = usage.cpu_share
-    # If cores is set, the share is relative to the CPU count in its report, not to cpulimit.
-    if share and conf.cores and usage.cpus and conf.cpulimit and conf.cpulimit < usage.cpus:
-        share *= usage.cpus / conf.cpulimit
+    share, cpus = usage.cpu_share, observation.cpu_limit()
+    # The report's number of CPUs may predate a scaling, and ignores cpulimit if cores is set.
+    if share and usage.cpus and cpus:
+        share *= usage.cpus / cpus
     pressure = Pressure(cpu=usage.cpu_pressure, memory=usage.memory_pressure, io=usage.io_pressure)
     return ContainerStatus(
         vm_id=ct.vm_id,
@@ -2576,7 +2582,7 @@ def status_of(observation: Observation, pool: str | None) -> ContainerStatus:
         tags=conf.tags,
         pool=pool,
         cores=conf.cores,
-        cpu=observation.cpu_limit(),
+        cpu=in_unit(cpus, 1),
         cpu_usage=in_unit(share, PERCENT),
         memory=conf.memory // MIB,
         memory_used=in_unit(usage.memory_used, MIB),
@@ -2712,7 +2718,7 @@ def node_status(node: Node, *texts: str | None) -> NodeStatus:
     version = re.search(r"version \{\s+return '(.+)'", module)
     return NodeStatus(
         node=node.name,
-        cpu_usage=in_unit(report.cpu_share, PERCENT),
+        cpu_usage=in_unit(report.cpu_share, PERCENT) if is_recent(report.time) else None,
         cpu_count=stat.count("\ncpu"),
         load_average=[float(figure) for figure in load.split()[:3]],
         memory_usage=in_unit(used / kilobytes["MemTotal"], PERCENT),
@@ -3105,10 +3111,14 @@ def parse_container_report(columns: list[str]) -> ContainerReport:
     uptime, _name, status, _template, sent, cpus, cpu, _memory, memory_used = columns[:9]
     disk_size, disk_used, network_in, network_out, disk_read, disk_write = columns[9:15]
     _on_host, cpu_some, _cpu_full, io_some, _io_full, memory_some = columns[15:21]  # since VE 9
+    seconds, share = int_column(uptime), float_column(cpu)
+    # After a start, pvestatd has no sample, or one of the previous run (PVE::LXC::vmstatus).
+    if (seconds or 0) < WARM_UP_SECONDS or (share and share < 0):
+        share = None
     usage = Usage(
-        uptime=int_column(uptime),
+        uptime=None if seconds and seconds < 0 else seconds,
         cpus=float_column(cpus),
-        cpu_share=float_column(cpu),
+        cpu_share=share,
         memory_used=int_column(memory_used),
         disk_size=int_column(disk_size),
         disk_used=int_column(disk_used),
@@ -3129,7 +3139,7 @@ def parse_node_report(columns: list[str]) -> NodeReport:
     return NodeReport(
         time=int(sent),
         cpus=int_column(cpus),
-        cpu_share=float_column(cpu),
+        cpu_share=float_column(cpu) or None,  # it is exactly 0 only in pvestatd's first report
         memory=int_column(memory),
         disk_size=int_column(disk_size),
         disk_used=int_column(disk_used),
@@ -3401,13 +3411,13 @@ def _guests() -> dict[int, Guest]:
 
 
 @in_time
-def reports(about: int | str | None = None) -> Reports:
-    """Return the last reports, or only those about one container or node, which is much cheaper."""
+def reports(*about: int | str) -> Reports:
+    """Return the last reports, or only those of some containers or nodes, which is much cheaper."""
     text = read_text(pve_path(".rrd")) or ""
-    if about is None:
+    if not about:
         return parse_reports_cached(text)
-    key = f"/{about}:"
-    return parse_reports("\n".join([line for line in text.split("\n") if key in line]))
+    keys, lines = [f"/{name}:" for name in about], text.split("\n")
+    return parse_reports("\n".join([line for key in keys for line in lines if key in line]))
 
 
 def _cluster() -> Cluster:
@@ -3555,18 +3565,17 @@ class Observation(NamedTuple):
         """Return how many CPUs it may use."""
         limits = [limit for limit in (self.ct.conf.cores, self.ct.conf.cpulimit) if limit]
         reported = self.usage.cpus if self.runs else None
-        return in_unit(min(limits) if limits else reported or cpus_of(self.ct.node), 1)
+        return min(limits) if limits else reported or cpus_of(self.ct.node)
 
 
 def observe(containers: list[Container], measure: bool = True) -> list[Observation]:
     """Add the nodes' last reports and, if `measure` is set, what this node's kernel says now."""
-    last = reports(containers[0].vm_id if len(containers) == 1 else None).containers
+    about = (containers[0].vm_id, containers[0].node.name) if len(containers) == 1 else ()
+    last = reports(*about)
     traffic = read_traffic() if measure else {}
     observations = []
     for ct in containers:
-        report = last.get(ct.vm_id)
-        if report and not (ct.node.online and is_recent(report.time)):
-            report = None
+        report = usable_report(ct, last)
         disks = ct.conf.disks.items()
         volumes = [
             Volume(name, disk.path) for name, disk in disks if disk.storage and name != "rootfs"
@@ -3588,6 +3597,16 @@ def observe(containers: list[Container], measure: bool = True) -> list[Observati
     if measure and measurable:
         measure_volumes(measurable)
     return observations
+
+
+def usable_report(ct: Container, last: Reports) -> ContainerReport | None:
+    report = last.containers.get(ct.vm_id)
+    if not report or not ct.node.online or not is_recent(report.time):
+        return None
+    # pvestatd's first report has 0 for everything, so 0 means idle only if the node has a share.
+    if report.usage.cpu_share == 0 and not last.nodes.get(ct.node.name, NodeReport()).cpu_share:
+        return report._replace(usage=report.usage._replace(cpu_share=None))
+    return report
 
 
 # When a change last looked at a container, and whether it was running, by its id and its node.
@@ -3906,7 +3925,11 @@ CONTAINER_METRICS: list[tuple[str, str, Callable[[Observation], float | None]]] 
     ),
     ("onboot", "1 if it starts with its node.", lambda seen: int(seen.ct.conf.flag("onboot"))),
     ("cpu_cores", "Allocated CPU cores.", lambda seen: seen.ct.conf.cores),
-    ("cpu_limit_cores", "CPUs that it may use, with cpulimit.", Observation.cpu_limit),
+    (
+        "cpu_limit_cores",
+        "CPUs that it may use, with cpulimit.",
+        lambda seen: in_unit(seen.cpu_limit(), 1),
+    ),
     ("memory_mb", "Memory limit in MB.", lambda seen: seen.ct.conf.memory // MIB),
     ("memory_limit_bytes", "Memory limit.", lambda seen: seen.ct.conf.memory),
     ("swap_limit_bytes", "Swap limit.", lambda seen: seen.ct.conf.swap),

@@ -85,6 +85,9 @@ NODES = ("pve1", "pve2", "pve3", "pve4")
 ASYNC = {"Prefer": "respond-async"}
 ONCE = {"Idempotency-Key": "scale-out-17"}
 
+REPORT_SECONDS = 3600  # the simulated host reports once, and that must outlast a slow test
+RECENT, TOO_OLD = REPORT_SECONDS - 600, REPORT_SECONDS + 1  # ages of a report
+
 # What install.sh, the lines that it prints, and the README's examples run.
 SHELL_COMMANDS = [
     *SYSTEM_COMMANDS, "awk", "chmod", "cp", "curl", "cut", "date", "dirname", "getent", "head",
@@ -130,6 +133,7 @@ def start(fork_server, hosts_directory):
             "BACKUP_LOGS": str(host.directory / "vzdump"),
             "POLL_SECONDS": 0.02,
             "TICK_SECONDS": 0.02,
+            "REPORT_SECONDS": REPORT_SECONDS,
             **(constants or {}),
         }
         assert constants.keys() <= LIMITS.keys(), "a patch must not hide a wrong released value"
@@ -799,6 +803,27 @@ def test_setting_cores_warns_if_another_limit_is_lower(cluster, container, cores
     response = change(cluster, "set", cores=cores)
     data = {"warnings": warnings} if warnings else None
     assert_success(response, f"CPU cores set to {cores} for VM 104", data)
+
+
+@on_both_nodes
+@table(
+    "running, report, warns",
+    {
+        "a recent report": (True, {"age": RECENT}, False),
+        "its first report": (True, {"cpu": 0}, False),
+        "an old report": (True, {"age": TOO_OLD}, True),
+        "no report": (True, None, True),
+        "a stopped container": (False, {"age": TOO_OLD}, False),
+    },
+)
+def test_setting_cores_warns_if_pvestatd_is_silent(cluster, node, running, report, warns):
+    cluster.host.add(104, node=node, running=running)
+    if report:
+        cluster.host.report_node(node, **report)
+    else:
+        (cluster.host.pve / ".rrd").unlink()
+    data = warned([Mentions("pvestatd", node)] if warns else [])
+    assert_success(change(cluster, "set"), "CPU cores set to 1 for VM 104", data)
 
 
 @pytest.mark.skipif(os.cpu_count() >= 128, reason="needs a machine with fewer than 128 CPUs")
@@ -2123,7 +2148,7 @@ FULL_STORAGE = {"total": 100 * GIB, "used": 100 * GIB}
     {
         "it has room": [{"total": 100 * GIB, "used": 94 * GIB}],
         "no report": [],
-        "an old report": [{**FULL_STORAGE, "age": 61}],
+        "an old report": [{**FULL_STORAGE, "age": TOO_OLD}],
         "0 of 0 bytes": [{"total": 0, "used": 0}],
         "unknown": [{"total": "U", "used": "U"}],
         "another node's": [{**FULL_STORAGE, "node": "pve1"}],
@@ -2143,7 +2168,7 @@ def test_a_clone_is_refused_only_on_evidence_of_its_storage(cluster, reports):
 @table(
     "rootfs, age, target",
     {
-        "an old report": ("local:104/vm-104-disk-0.raw", 61, "ceph"),
+        "an old report": ("local:104/vm-104-disk-0.raw", TOO_OLD, "ceph"),
         "the usage of a whole file system": ("btrfs:104/subvol-104-disk-0.subvol", 0, "ceph"),
         "ZFS may compress it": ("local-lvm:vm-104-disk-0", 0, "local-zfs"),
     },
@@ -6558,8 +6583,8 @@ STOPPED_REPORT = {**REPORT, "status": "stopped", "uptime": 0, "cpu": "U", "templ
             [{**REPORT, "age": 5}, {**STOPPED_REPORT, "version": 8, "uptime": "damaged"}],
             REPORTED_STATUS,
         ),
-        "50 s old": ("pve2", [{**REPORT, "age": 50}], REPORTED_STATUS),
-        "over 60 s old": ("pve2", [{**REPORT, "age": 61}], UNKNOWN_STATUS),
+        "still recent": ("pve2", [{**REPORT, "age": RECENT}], REPORTED_STATUS),
+        "too old": ("pve2", [{**REPORT, "age": TOO_OLD}], UNKNOWN_STATUS),
         "no report": ("pve2", [], UNKNOWN_STATUS),
         "offline node": ("pve3", [REPORT], UNKNOWN_STATUS),
     },
@@ -6671,22 +6696,64 @@ def test_cpu_usage_is_relative_to_a_lower_cpulimit(cluster):
     assert (status["cpu"], status["cpu_usage"]) == (1, 50)
 
 
+def assert_status_and_list_show(client, **expected):
+    """Check some fields of container 104, which must be the first in the list."""
+    status = get_data(client, "/resource/vm/status?vm_id=104")
+    for row in (status, get_data(client, "/resource/vm/list")[0]):
+        assert {name: row[name] for name in expected} == expected
+
+
 @on_both_nodes
 @table(
-    "settings, report",
+    "settings, cpus, share, cpu, percent",
     {
-        "more cores": ({"cores": 8, "cpulimit": 2}, {"cpus": 2, "cpu": 0.9}),
-        "more cores, from below the limit": ({"cores": 8, "cpulimit": 2}, {"cpus": 1, "cpu": 0.9}),
-        "fewer cores": ({"cores": 2, "cpulimit": 2}, {"cpus": 8, "cpu": 0.225}),
-        "fewer cores without a cpulimit": ({"cores": 2}, {"cpus": 8, "cpu": 0.9}),
-        "a lower cpulimit without cores": ({"cores": None, "cpulimit": 2}, {"cpus": 8, "cpu": 0.9}),
+        "more cores": ({"cores": 4}, 2, 0.9, 4, 45),
+        "more cores, at the limit": ({"cores": 8, "cpulimit": 2}, 2, 0.9, 2, 90),
+        "more cores, from below the limit": ({"cores": 8, "cpulimit": 2}, 1, 0.9, 2, 45),
+        "fewer cores": ({"cores": 2, "cpulimit": 2}, 8, 0.225, 2, 90),
+        "fewer cores without a cpulimit": ({"cores": 2}, 8, 0.9, 2, 360),
+        "a lower cpulimit without cores": ({"cores": None, "cpulimit": 2}, 8, 0.9, 2, 360),
+        "a cpulimit that is shown rounded": ({"cpulimit": 0.125}, 2, 0.0625, 0.12, 100),
+        "no limit": ({"cores": None}, 16, 0.25, 16, 25),
     },
 )
-def test_cpu_usage_does_not_jump_before_the_next_report(cluster, node, settings, report):
+def test_cpu_usage_refers_to_the_present_limit(cluster, node, settings, cpus, share, cpu, percent):
     cluster.host.add(104, node=node, running=True, **settings)
-    cluster.host.report_container(104, **report)
-    status = get_data(cluster, "/resource/vm/status?vm_id=104")
-    assert (status["cpu"], status["cpu_usage"]) == (2, 90)
+    cluster.host.report_container(104, cpus=cpus, cpu=share)
+    assert_status_and_list_show(cluster, cpu=cpu, cpu_usage=percent)
+
+
+@on_both_nodes
+@table(
+    "report, node_share, percent, uptime",
+    {
+        "negative": ({"cpu": -0.5586}, 0.3, None, 600),
+        "just started": ({"uptime": 0, "cpu": 0}, 0.3, None, 0),
+        "up for 14 s": ({"uptime": 14}, 0.3, None, 14),
+        "up for 15 s": ({"uptime": 15}, 0.3, 25, 15),
+        "a negative uptime": ({"uptime": -1}, 0.3, None, None),
+        "idle": ({"cpu": 0}, 0.0001, 0, 600),
+        "the first report of pvestatd": ({"cpu": 0}, 0, None, 600),
+        "the last report of the previous pvestatd": ({}, 0, 25, 600),
+        "0 on a node of unknown load": ({"cpu": 0}, "U", None, 600),
+    },
+)
+def test_cpu_usage_is_true_or_null(cluster, node, report, node_share, percent, uptime):
+    cluster.host.add_many([104, 105], node=node, running=True)
+    cluster.host.report_node("pve4", cpu=0)
+    cluster.host.report_node(node, cpu=node_share)
+    cluster.host.report_container(104, **{**REPORT, **report})
+    assert_status_and_list_show(cluster, cpu_usage=percent, uptime=uptime, disk_used=3)
+
+
+@on_both_nodes
+@table(
+    "age, share, percent",
+    {"recent": (RECENT, 0.3, 30), "old": (TOO_OLD, 0.3, None), "the first": (0, 0, None)},
+)
+def test_a_nodes_cpu_usage_needs_a_true_report(cluster, node, age, share, percent):
+    cluster.host.report_node(node, age=age, cpu=share)
+    assert get_data(cluster, f"/resource/node/status?node_name={node}")["cpu_usage"] == percent
 
 
 def test_the_list_has_the_containers_of_all_nodes_and_metrics_only_local_ones(cluster):
@@ -9728,7 +9795,9 @@ def run_readme_script(api, directory, rounds):
 @table(
     "container, usage, cores",
     {
-        "busy": (RUNNING, 0.81, [3, 4]),
+        "busy": (RUNNING, 0.81, [3]),
+        "busy at the maximum": ({**RUNNING, "cores": 4}, 0.81, []),
+        "after a reboot": (RUNNING, -1.39, []),
         "idle": (RUNNING, 0.29, [1]),
         "in between": (RUNNING, 0.5, []),
         "unknown usage": (RUNNING, "U", []),
@@ -9738,7 +9807,7 @@ def run_readme_script(api, directory, rounds):
 )
 def test_the_readmes_autoscaler_follows_the_load(api, tmp_path, container, usage, cores):
     api.host.add(104, **container)
-    api.host.report_container(104, cpu=usage)
+    api.host.report_container(104, cpus=container.get("cores") or 2, cpu=usage)
     run_readme_script(api, tmp_path, rounds=3)
     assert api.host.changes() == [f"pct set 104 --cores {count}" for count in cores]
 

@@ -20,6 +20,7 @@ from simulated_host import GIB, MIB, Host, wait_until
 MODULE = Path(__file__).resolve().parent.parent / "lxc_autoscale_api.py"
 LOAD_PERIOD_SECONDS = 180
 STEP_SECONDS = 0.5
+UPTIME_SECONDS = 60  # at the beginning; a container that has just started has no cpu_usage
 
 INTRODUCTION = """\
 Simulated host with containers 104 and 106 (running) and 107 (stopped), in {directory}
@@ -79,7 +80,7 @@ def simulate_load(host, seconds):
     for key in list(host.reports):
         if key.partition("/")[2] not in (*configs, host.name):
             del host.reports[key]
-    busy_cores = 0
+    busy_cores = 0.02  # the node's own services
     for vm_id, config in configs.items():
         group = [other for other in configs.values() if other["tags"] == config["tags"]]
         phase = time.time() / LOAD_PERIOD_SECONDS * math.tau + len(config["tags"])
@@ -136,7 +137,10 @@ def run_demo(directory, port, command):
     host.add(106, running=True, hostname="db-01", cores=4, memory=8192, tags="db")
     host.add(107, hostname="batch", cores=None, tags="batch")
     host.add_to_pool("web", 104)
-    simulate_load(host, 60)
+    started = time.time() - UPTIME_SECONDS
+    for vm_id in (104, 106):
+        os.utime(host.cgroup(vm_id) / "ns", (started, started))
+    simulate_load(host, UPTIME_SECONDS)
     key, web_key = secrets.token_hex(16), secrets.token_hex(16)
     config_path = host.directory / "api.yaml"
     config_path.write_text(host.daemon_config(port, key, pool_keys={"web": [web_key]}))

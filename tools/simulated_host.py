@@ -199,6 +199,8 @@ class Host:
         self.set_meminfo()
         commands.write_vmlist(self.directory)
         self.reports = {}
+        for node in self.nodes or [self.name]:
+            self.report_node(node)
 
     def finish_commands(self):
         """Release all held commands, and wait until no simulated command is running."""
@@ -414,14 +416,17 @@ class Host:
 
     def report_container(self, vm_id, version=9, age=0, **values):
         """Broadcast a container's usage as pvestatd of that Proxmox VE version does."""
-        values = {"name": f"ct{vm_id}", "status": "running", "template": 0, **values}
+        defaults = {"status": "running", "template": 0, "uptime": 600, "cpus": 2, "cpu": 0}
+        values = {"name": f"ct{vm_id}", **defaults, **values}
         if version >= 9:
             self._report(f"pve-vm-9.0/{vm_id}", CONTAINER_REPORT_VE9, age, values)
         else:
             self._report(f"pve2.3-vm/{vm_id}", CONTAINER_REPORT, age, values)
 
-    def report_node(self, node, **values):
-        self._report(f"pve-node-9.0/{node}", NODE_REPORT, 0, {"subscription": "", **values})
+    def report_node(self, node, age=0, **values):
+        """Broadcast a node's usage, by default as a pvestatd that has run for a while."""
+        values = {"uptime": 9000, "subscription": "", "cpu": 0.05, **values}
+        self._report(f"pve-node-9.0/{node}", NODE_REPORT, age, values)
 
     def _report(self, key, fields, age, values):
         if unknown := values.keys() - set(fields):
