@@ -390,26 +390,28 @@ def grow_disk(
 def verify_resize(change: Change, disk: str, wanted: int, step: Step) -> str | None:
     """Return what went wrong, unless there is evidence that volume and file system have grown.
 
-    pct resize exits 0 even if its task fails, and some hosts print on stderr at every call.
+    An older pct exits 0 even if its task fails, and some hosts print on stderr at every call.
     """
     vm_id, old = change.vm_id, change.ct.conf.disks[disk]
     finish = f"pct resize {vm_id} {disk} +1G"  # every resize also grows the file system
     error = step.last_line
+    if step.exit and (step.exit < 0 or re.search(GAVE_UP, error)):
+        return error  # its task may still be growing the file system
     if "already at specified size" in error:  # an earlier resize was interrupted
         change.repairs.append(finish)
     is_subvolume = re.search("[:/]subvol-", old.volume)  # on ZFS, the new size is the last step
     # Ceph may refuse with the same words after the image has grown, which it reports.
     may_be_early = is_subvolume or not step.shows_work()
-    if step.exit or (may_be_early and re.search(any_of(EARLY_CHECK, STORAGE_REFUSAL), error)):
+    if may_be_early and re.search(any_of(EARLY_CHECK, STORAGE_REFUSAL), error):
         return error  # if the size has changed, somebody else has changed it
     size = change.fetch_now(vm_id).conf.size(disk)
     if size == old.size:
-        return error or f"pct exited 0, but {disk} of VM {vm_id} has not grown"
+        return error or f"pct exited {step.exit}, and {disk} of VM {vm_id} has not grown"
     if in_unit(size, GIB) != in_unit(wanted, GIB):  # pct adds to the real size, and not to size=
         sizes = f"from {in_unit(old.size, GIB)} GB to {in_unit(size, GIB)} GB"
         change.warn(f"{disk} of VM {vm_id} has changed {sizes}, not to {in_unit(wanted, GIB)} GB")
-    if not step.says(NOT_GROWN) and (step.says(GROWN) or not error or is_subvolume):
-        return None
+    if not step.says(NOT_GROWN) and (step.says(GROWN) or is_subvolume or not (error or step.exit)):
+        return f"The volume {disk} of VM {vm_id} has grown, but pct failed" if step.exit else None
     change.repairs.append(finish)
     return f"The volume {disk} of VM {vm_id} has grown, but its file system has not"
 
@@ -597,13 +599,14 @@ def refuse_id_or_pool(new_vm_id: int, pool: str | None) -> None:
         raise ApiError(409, f"The id {new_vm_id} is still in pool '{owner}', which has API keys")
 
 
-def free_ids() -> Iterator[int]:
-    """Return the ids that a clone may get, lowest first."""
+def free_ids() -> tuple[Iterator[int], str]:
+    """Return the ids that a clone may get, lowest first, and the setting that they come from."""
     rules = config.containers
     ids: Iterable[int] = sorted(rules.allowed)
-    if not rules.allowed:
-        found = re.search(r"(?m)^next-id:(.*)", read_pve("datacenter.cfg"))
-        options = parse_properties(found[1].strip() if found else "")
+    where = "containers.allowed" if rules.allowed else "the next-id range"
+    found = re.search(r"(?m)^next-id:(.*)", read_pve("datacenter.cfg"))
+    options = parse_properties(found[1].strip() if found else "")
+    if not rules.allowed or BOOLEANS.get(options.get("enforce", "").lower()):
         lower = to_int(options.get("lower")) or MIN_ID
         upper = to_int(options.get("upper")) or MAX_ID + 1  # exclusive
         if lower > MAX_ID:
@@ -611,10 +614,13 @@ def free_ids() -> Iterator[int]:
             raise ApiError(409, f"{cause} cannot be used with this API; send new_vm_id")
         is_unique = BOOLEANS.get(options.get("unique", "").lower())
         used = read_pve("virtual-guest/used-guest-ids") if is_unique else ""
-        ids = chain(*unused_ranges(used, lower, min(upper, MAX_ID + 1)))
+        ids = chain(*unused_ranges(used, lower, min(upper, max(rules.allowed, default=MAX_ID) + 1)))
+        if rules.allowed:
+            ids = sorted(set(rules.allowed).intersection(ids))
+            where += " that next-id in datacenter.cfg accepts"
     # A clone that fails late stays in its pool, whose keys would reach the next one with that id.
     taken = {*guests(), *resource_pools().by_id, *rules.protected, *rules.clone_only}
-    return (vm_id for vm_id in ids if vm_id not in taken)
+    return (vm_id for vm_id in ids if vm_id not in taken), where
 
 
 def refuse_unless_it_fits(change: Change, target_name: str | None) -> list[Storage]:
@@ -1367,7 +1373,7 @@ def carry_out(operation: Operation) -> Result:
             still_possible = "only containers that HA does not manage can be stopped"
             raise ApiError(503, f"The cluster has no quorum; {still_possible}")
         if "new_vm_id" in route.parameters and not operation.clone_id:
-            operations.reserve_id(operation, free_ids())
+            operations.reserve_id(operation, *free_ids())
         before = {each: fetch_container(node, each) for each in operation.vm_ids}
         refuse_if_replaced(before[vm_id], operation)
         record_begun(operation)
@@ -1563,9 +1569,8 @@ class OperationQueue:
             if was_busy and not is_busy:
                 self.schedule()
 
-    def reserve_id(self, operation: Operation, candidates: Iterable[int]) -> None:
+    def reserve_id(self, operation: Operation, candidates: Iterable[int], where: str) -> None:
         """Give a clone the first id that no other operation is using."""
-        where = "containers.allowed" if config.containers.allowed else "the next-id range"
         refusal = f"No id in {where} is free for the clone"
         with self.lock:
             # A just-deleted id is not reused: a client repeats a deletion if it lost the response.
@@ -1942,7 +1947,7 @@ STORAGE_REFUSAL = any_of(
 MIGRATED = r"^Configuration file '[^']*' does not exist$"  # pct had waited for a migration
 OTHER_TASK = any_of(r"^CT is locked \((backup|migrate)\)$", MIGRATED)
 ID_REFUSED = any_of(
-    r"(CT|VM) \d+ already exists on node",
+    r"(CT|VM) \d+ already exists",
     r"^guest ID \d+ (was used before|is .* of the next-id range)$",  # with next-id: enforce=1
 )
 NOT_CLONED = any_of(OTHER_TASK, ID_REFUSED)

@@ -995,10 +995,10 @@ def test_a_resize_is_incomplete_if_the_file_system_did_not_grow(api, stdout):
     assert_error(response, 500, "incomplete", error=Mentions("file system"), details=details)
 
 
-def resize_by_hand(api, volume, size="13G", **output):
-    """Request a resize whose pct only prints and exits 0, while the test writes the new size."""
+def resize_by_hand(api, volume, size="13G", exit_status=0, **output):
+    """Request a resize whose pct only prints and exits, while the test writes the new size."""
     api.host.add(104, rootfs=f"{volume},size=8G")
-    api.host.inject("resize", 104, exit_status=0, **output)
+    api.host.inject("resize", 104, exit_status=exit_status, **output)
     with api.host.hold("resize", 104):
         request = api.background(change, api, "resize")
         api.host.wait_until_held("resize", 104)
@@ -1049,6 +1049,37 @@ def test_a_resize_that_ends_between_volume_and_file_system_says_how_to_finish(ap
     assert_error(response, 500, "incomplete", details=Mentions(stderr, "pct resize 104 rootfs +1G"))
     counted = {'api_commands_total{command="pct resize",result="failed"}': 1}
     assert samples_of(api, "api_commands_total") == counted
+
+
+@table(
+    "volume, stdout, stderr, needs_repair",
+    {
+        "interrupted": ("san:vm-104-disk-0", "", "received interrupt", True),
+        "without a message": ("san:vm-104-disk-0", "", "", True),
+        "Ceph went away": (
+            "ceph:vm-104-disk-0",
+            "Resizing image: 100% complete...done.\n",
+            "rbd error: rbd: couldn't connect to the cluster!",
+            True,
+        ),
+        "the file system has grown too": ("san:vm-104-disk-0", RESIZE2FS, "odd", False),
+        "a subvolume": ("tank:subvol-104-disk-0", "", "odd", False),
+    },
+)
+def test_a_failed_resize_says_that_the_volume_has_grown(api, volume, stdout, stderr, needs_repair):
+    response = resize_by_hand(api, volume, exit_status=255, stdout=stdout, stderr=stderr)
+    assert_error(response, 500, "incomplete", error=Mentions("has grown"), details=Mentions(stderr))
+    assert ("pct resize 104 rootfs +1G" in response.body["details"]) == needs_repair
+
+
+@table(
+    "exit_status, stderr",
+    {"killed": (-signal.SIGKILL, ""), "gave up": (255, "command timed out - aborting")},
+)
+def test_a_resize_whose_task_may_go_on_gets_no_repair(api, exit_status, stderr):
+    response = resize_by_hand(api, "san:vm-104-disk-0", exit_status=exit_status, stderr=stderr)
+    assert_error(response, 500, "unknown", details=TEXT)
+    assert "+1G" not in response.body["details"]
 
 
 def test_a_resize_that_was_cut_off_earlier_says_how_to_finish(api):
@@ -1677,6 +1708,10 @@ def test_a_clone_gets_no_id_that_the_api_cannot_address(start):
         "unique is off": ("unique=0", "100-103\n", [], 100),
         "unique is not set": ("lower=101", "100-103\n", [], 101),
         "allowed overrides next-id": ("unique=1", "100-110\n", [104, 107], 107),
+        "enforce is off": ("unique=1,lower=200,enforce=0", "107\n", [104, 107], 107),
+        "enforced unique": ("unique=1,enforce=1", "107\n", [104, 107, 120], 120),
+        "enforced range": ("lower=120,enforce=1", "120\n", [104, 119, 120, 128], 120),
+        "enforced without allowed": ("unique=1,enforce=1", "100\n", [], 101),
     },
 )
 def test_a_clone_gets_no_used_id_if_ids_must_be_unique(start, options, used, allowed, new_id):
@@ -1687,6 +1722,16 @@ def test_a_clone_gets_no_used_id_if_ids_must_be_unique(start, options, used, all
         (api.host.pve / "virtual-guest").mkdir()
         write_file(api.host.pve / "virtual-guest/used-guest-ids", used)
     assert clone_with_any_id(api, 104) == new_id
+
+
+@pytest.mark.parametrize("limit", ["lower=121", "upper=120", "lower=1000000"])
+def test_a_clone_is_refused_if_next_id_accepts_no_allowed_id(start, limit):
+    api = start(containers={"allowed": [104, 120]})
+    api.host.add(104)
+    write_file(api.host.pve / "datacenter.cfg", f"next-id: {limit},enforce=1\n")
+    response = change(api, "clone", new_vm_id=None)
+    assert_error(response, 409, "nothing_done", error=Mentions("next-id"))
+    assert api.host.changes() == []
 
 
 def test_a_next_id_above_the_apis_range_requires_an_explicit_id(api):
@@ -1828,6 +1873,12 @@ def test_a_container_that_takes_the_clones_id_is_not_called_the_clone(api):
     api.host.add(104, running=True)
     response = clone_while_its_id_is_taken(api)
     assert_error(response, 409, "nothing_done", details=Mentions("105 already exists"))
+
+
+def test_a_taken_id_is_recognised_without_the_name_of_a_node(api):
+    api.host.add(104, running=True)
+    api.host.inject("clone", 104, stderr="CT 105 already exists\n")
+    assert_error(clone_while_its_id_is_taken(api), 409, "nothing_done", details=TEXT)
 
 
 def test_a_clone_that_was_never_attempted_is_not_named(api):
