@@ -85,7 +85,7 @@ from typing import (
 )
 from urllib.parse import parse_qsl, unquote
 
-VERSION = "1.6.5"
+VERSION = "1.6.6"
 CONFIG_PATH = "/etc/lxc_autoscale_ml/lxc_autoscale_api.yaml"
 SAMPLE_KEY = "your-secret-api-key"
 
@@ -434,7 +434,13 @@ def create_snapshot(change: Change, vm_id: int, snapshot_name: str, description:
     is_heavy=True,
 )
 def roll_back(change: Change, vm_id: int, snapshot_name: str) -> None:
-    """Roll back to a snapshot. A running container is stopped and started again."""
+    """Roll back to a snapshot. A running container is stopped and started again.
+
+    Warnings give each changed setting's old and new value, but only the name of `entrypoint`, `env`
+    (`lxc.environment.runtime` on VE 9) and raw lines, which may hold secrets. Restoring the line of
+    a shrunken disk with `pct set` does not grow it, and only makes `size=` wrong. Under HA, the
+    container is restarted even if Proxmox refuses the rollback, for example for an offline storage.
+    """
     ct = change.ct
     if snapshot_name not in ct.snapshots():
         raise ApiError(404, f"VM {vm_id} has no snapshot '{snapshot_name}'")
@@ -544,6 +550,13 @@ def clone(
 
     A clone that would fit can get 409 just after a deletion, if the target compresses data, or if
     the source's usage includes zeros, deleted data (LVM-thin) or the padding of small files (ZFS).
+    An intact clone gets 500 if the storage ends up nearly full, or if another disk of the node
+    fails during the copy. A half-made clone can leave a volume that no container shows, even after
+    its deletion. Find it with `pvesm list STORAGE --vmid ID` (a directory or btrfs needs the
+    content type `images`), and remove it with `pvesm free`.
+
+    Addresses in raw `lxc.net` lines count as static, and `ip` does not replace them. The clone of a
+    running container does not get the text of the Notes field in Proxmox's web interface.
     """
     source = change.ct
     refuse_id_or_pool(new_vm_id, pool)
@@ -4877,6 +4890,12 @@ containers in its pool and sees only its pool's operations, and its clones join 
 A container may have 100 unfinished changes. A queued change is cancelled if its client disconnects
 or half-closes, and gets 409 or 503 after 60 s; with respond-async, it may wait for an hour. Each
 API key has its own idempotency keys, which last as long as their changes are in /operations.
+
+While a change is queued, somebody may replace its container by another with the same id. The daemon
+notices that by the MAC addresses, and refuses the change, unless neither has a network interface.
+
+If operations cannot be recorded on disk, a change with an idempotency key gets 503. Other changes
+normally go on. A result that could not be written is `unknown` or missing after a restart.
 
 In an error, `error` is one sentence, and `details` has the end of the command's output.
 
