@@ -283,9 +283,9 @@ ENDPOINTS: dict[str, Endpoint] = {}
 def set_cores(change: Change, vm_id: int, cores: int) -> None:
     """Set a container's number of CPU cores."""
     cpulimit, node_cpus = change.ct.conf.cpulimit, cpus_of(change.node)
-    may_stay_unapplied = change.ct.runs and not is_recent(report_of(change.node).time)
+    may_keep_old_cores = change.ct.runs and not is_recent(report_of(change.node).time)
     change.pct(SET, cores=cores)
-    if may_stay_unapplied:
+    if may_keep_old_cores:
         cause = f"pvestatd on node '{change.node.name}' has sent no recent report"
         change.warn(f"VM {vm_id} may keep its old cores: {cause}, and only it applies new ones")
     if cpulimit and cpulimit < cores:
@@ -410,7 +410,8 @@ def verify_resize(change: Change, disk: str, wanted: int, step: Step) -> str | N
     if in_unit(size, GIB) != in_unit(wanted, GIB):  # pct adds to the real size, and not to size=
         sizes = f"from {in_unit(old.size, GIB)} GB to {in_unit(size, GIB)} GB"
         change.warn(f"{disk} of VM {vm_id} has changed {sizes}, not to {in_unit(wanted, GIB)} GB")
-    if not step.says(NOT_GROWN) and (step.says(GROWN) or is_subvolume or not (error or step.exit)):
+    ended_cleanly = step.exit == 0 and not error
+    if not step.says(NOT_GROWN) and (step.says(GROWN) or is_subvolume or ended_cleanly):
         return f"The volume {disk} of VM {vm_id} has grown, but pct failed" if step.exit else None
     change.repairs.append(finish)
     return f"The volume {disk} of VM {vm_id} has grown, but its file system has not"
@@ -627,7 +628,8 @@ def free_ids() -> tuple[Iterator[int], str]:
             raise ApiError(409, f"{cause} cannot be used with this API; send new_vm_id")
         is_unique = BOOLEANS.get(options.get("unique", "").lower())
         used = read_pve("virtual-guest/used-guest-ids") if is_unique else ""
-        ids = chain(*unused_ranges(used, lower, min(upper, max(rules.allowed, default=MAX_ID) + 1)))
+        highest = max(rules.allowed, default=MAX_ID)
+        ids = chain(*unused_ranges(used, lower, min(upper, highest + 1)))
         if rules.allowed:
             ids = sorted(set(rules.allowed).intersection(ids))
             where += " that next-id in datacenter.cfg accepts"
@@ -2558,7 +2560,7 @@ def show_status(vm_id: int) -> Success[ContainerStatus]:
     """Show a container's state, usage and IP addresses.
 
     - `cores` is null without a limit. `cpu` is the lower of `cores` and cpulimit, and `cpu_usage`
-      the percentage of that used in the last 10 s. It can exceed 100 after scaling down, and is
+      the percentage of that used in the last 10 s. It can exceed 100 after scaling down. It is
       null for up to 25 s after a start, and in the first report after pvestatd restarts.
     - `memory_used` excludes the page cache and tmpfs. `memory_shared` is tmpfs, which also counts
       towards the limit.
@@ -2568,7 +2570,7 @@ def show_status(vm_id: int) -> Success[ContainerStatus]:
     - `last_backup` is null if the last backup failed, and after a migration. A clone with the id
       and name of a deleted container shows that container's backup.
     - A container on another node has only what the list has, without `addresses` and `last_backup`.
-      A start or stop by this daemon shows at once. After a start, usage is null for up to 10 s.
+      A start or stop by this daemon shows at once. The usage follows with the next report.
     """
     ct, pool = find_with_pool(vm_id)
     (observation,) = observe([ct])
@@ -3434,7 +3436,8 @@ def reports(*about: int | str) -> Reports:
     text = read_text(pve_path(".rrd")) or ""
     if not about:
         return parse_reports_cached(text)
-    keys, lines = [f"/{name}:" for name in about], text.split("\n")
+    keys = [f"/{name}:" for name in about]
+    lines = text.split("\n")
     return parse_reports("\n".join([line for key in keys for line in lines if key in line]))
 
 
@@ -4892,7 +4895,8 @@ or half-closes, and gets 409 or 503 after 60 s; with respond-async, it may wait 
 API key has its own idempotency keys, which last as long as their changes are in /operations.
 
 While a change is queued, somebody may replace its container by another with the same id. The daemon
-notices that by the MAC addresses, and refuses the change, unless neither has a network interface.
+notices that by the MAC addresses, and refuses the change. It cannot tell two containers apart if
+neither has a network interface.
 
 If operations cannot be recorded on disk, a change with an idempotency key gets 503. Other changes
 normally go on. A result that could not be written is `unknown` or missing after a restart.
