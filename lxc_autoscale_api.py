@@ -402,10 +402,11 @@ def verify_resize(change: Change, disk: str, wanted: int, step: Step) -> str | N
     is_subvolume = re.search("[:/]subvol-", old.volume)  # on ZFS, the new size is the last step
     # Ceph may refuse with the same words after the image has grown, which it reports.
     may_be_early = is_subvolume or not step.shows_work()
-    if may_be_early and re.search(any_of(EARLY_CHECK, STORAGE_REFUSAL), error):
+    if may_be_early and re.search(any_of(EARLY_CHECK, STORAGE_REFUSAL, NO_WORKER), error):
         return error  # if the size has changed, somebody else has changed it
     size = change.fetch_now(vm_id).conf.size(disk)
-    if size == old.size:
+    # If pct failed without a sign of work, an unexpected size is somebody else's doing.
+    if size == old.size or (step.exit and size != wanted and not step.shows_work()):
         return error or f"pct exited {step.exit}, and {disk} of VM {vm_id} has not grown"
     if in_unit(size, GIB) != in_unit(wanted, GIB):  # pct adds to the real size, and not to size=
         sizes = f"from {in_unit(old.size, GIB)} GB to {in_unit(size, GIB)} GB"

@@ -1101,6 +1101,25 @@ def test_a_storages_refusal_is_no_success_if_somebody_else_has_changed_the_size(
     assert "+1G" not in response.body["details"]
 
 
+@table(
+    "size, stderr",
+    {
+        "to another size": ("9G", "error resizing volume '/dev/san/x': Input/output error"),
+        "while no task could start": ("13G", "start worker failed: out of memory"),
+    },
+)
+def test_a_failed_resize_gets_no_repair_if_somebody_else_has_grown_the_disk(api, size, stderr):
+    response = resize_by_hand(api, "san:vm-104-disk-0", size, exit_status=255, stderr=stderr)
+    assert_error(response, 500, "incomplete", error=stderr, details=TEXT)
+    assert "+1G" not in response.body["details"]
+
+
+def test_a_failed_resize_that_has_grown_the_volume_to_another_size_gets_the_repair(api):
+    output = {"stdout": "Logical volume successfully resized.\n", "stderr": "received interrupt"}
+    response = resize_by_hand(api, "san:vm-104-disk-0", "15G", exit_status=255, **output)
+    assert_error(response, 500, "incomplete", error=Mentions("has grown"), details=Mentions("+1G"))
+
+
 def test_a_template_is_not_grown(api):
     api.host.add(104, template=1)
     assert_error(change(api, "resize"), 409, "nothing_done", error=Mentions("template"))
