@@ -85,7 +85,7 @@ from typing import (
 )
 from urllib.parse import parse_qsl, unquote
 
-VERSION = "1.6.6"
+VERSION = "1.6.7"
 CONFIG_PATH = "/etc/lxc_autoscale_ml/lxc_autoscale_api.yaml"
 SAMPLE_KEY = "your-secret-api-key"
 
@@ -440,8 +440,8 @@ def roll_back(change: Change, vm_id: int, snapshot_name: str) -> None:
 
     Warnings give each changed setting's old and new value, but only the name of `entrypoint`, `env`
     (`lxc.environment.runtime` on VE 9) and raw lines, which may hold secrets. Restoring the line of
-    a shrunken disk with `pct set` does not grow it, and only makes `size=` wrong. Under HA, the
-    container is restarted even if Proxmox refuses the rollback, for example for an offline storage.
+    a shrunken disk with `pct set` does not grow it, and only makes `size=` wrong. Under HA, a
+    running container is restarted even if Proxmox refuses, for example for an offline storage.
     """
     ct = change.ct
     if snapshot_name not in ct.snapshots():
@@ -2563,6 +2563,7 @@ def show_status(vm_id: int) -> Success[ContainerStatus]:
     - `cores` is null without a limit. `cpu` is the lower of `cores` and cpulimit, and `cpu_usage`
       the percentage of that used in the last 10 s. It can exceed 100 after scaling down. It is
       null for up to 25 s after a start, and in the first report after pvestatd restarts.
+      Rarely, one wrong reading passes at these times, even a false 0.
     - `memory_used` excludes the page cache and tmpfs. `memory_shared` is tmpfs, which also counts
       towards the limit.
     - `pressure` is a moving average of the percentage of time in which a task stalled. Without CPU
@@ -4897,7 +4898,7 @@ API key has its own idempotency keys, which last as long as their changes are in
 
 While a change is queued, somebody may replace its container by another with the same id. The daemon
 notices that by the MAC addresses, and refuses the change. It cannot tell two containers apart if
-neither has a network interface.
+neither has a network interface. A change that has begun waits up to 30 s if /etc/pve is down.
 
 If operations cannot be recorded on disk, a change with an idempotency key gets 503. Other changes
 normally go on. A result that could not be written is `unknown` or missing after a restart.
