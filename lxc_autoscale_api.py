@@ -2563,7 +2563,7 @@ def show_status(vm_id: int) -> Success[ContainerStatus]:
     - `cores` is null without a limit. `cpu` is the lower of `cores` and cpulimit, and `cpu_usage`
       the percentage of that used in the last 10 s. It can exceed 100 after scaling down. It is
       null for up to 25 s after a start, and in the first report after pvestatd restarts.
-      Rarely, one wrong reading passes at these times, even a false 0.
+      In rare cases, it shows one wrong value instead, which can be 0.
     - `memory_used` excludes the page cache and tmpfs. `memory_shared` is tmpfs, which also counts
       towards the limit.
     - `pressure` is a moving average of the percentage of time in which a task stalled. Without CPU
@@ -4898,10 +4898,11 @@ API key has its own idempotency keys, which last as long as their changes are in
 
 While a change is queued, somebody may replace its container by another with the same id. The daemon
 notices that by the MAC addresses, and refuses the change. It cannot tell two containers apart if
-neither has a network interface. A change that has begun waits up to 30 s if /etc/pve is down.
+neither has a network interface.
 
 If operations cannot be recorded on disk, a change with an idempotency key gets 503. Other changes
 normally go on. A result that could not be written is `unknown` or missing after a restart.
+If /etc/pve is unavailable, a change that has begun waits up to 30 s for it.
 
 In an error, `error` is one sentence, and `details` has the end of the command's output.
 
