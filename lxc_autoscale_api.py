@@ -297,13 +297,24 @@ def set_cores(change: Change, vm_id: int, cores: int) -> None:
 
 @Endpoint("POST", "/scale/ram", "Memory set to {memory} MB for VM {vm_id}", scales="ram")
 def set_memory(change: Change, vm_id: int, memory: int, swap: int | None = None) -> None:
-    """Set a container's memory limit and optionally its swap, in MB."""
-    refuse_to_kill(change.ct, memory * MIB, None if swap is None else swap * MIB)
+    """Set a container's memory limit and optionally its swap, in MB.
+
+    Proxmox lets the kernel throttle a container at `memory.high`, which is 1/128 below the limit,
+    but at most 128 MB. Lowering a limit gets 409 unless the usage, without caches, fits below that
+    and into the available swap. A raw line for a limit takes over again at the next start.
+    """
+    to_swap_out = refuse_to_kill(change.ct, memory * MIB, None if swap is None else swap * MIB)
     node_memory = memory_of(change.node)
     change.pct(SET_LIVE if change.ct.runs else SET, memory=memory, swap=swap)
+    if to_swap_out:
+        amount = f"about {math.ceil(to_swap_out / MIB)} MB"
+        change.warn(f"VM {vm_id} fits only by swapping out {amount}, which may slow it down")
     if node_memory and node_memory < memory * MIB:
         change.warn(f"VM {vm_id} now has more memory than its node ({node_memory // MIB} MB)")
     warn_of_raw_lines(change, "memory.max")
+    warn_of_raw_lines(change, "memory.high")
+    if swap is not None:
+        warn_of_raw_lines(change, "memory.swap.max")
 
 
 def warn_of_raw_lines(change: Change, name: str) -> None:
@@ -313,17 +324,17 @@ def warn_of_raw_lines(change: Change, name: str) -> None:
             change.warn(f"VM {change.vm_id} has a raw line that overrides this: {key}: {value}")
 
 
-def refuse_to_kill(ct: Container, memory: int, swap: int | None) -> None:
-    """Refuse less memory or swap than a container uses: the kernel would kill its processes."""
+def refuse_to_kill(ct: Container, memory: int, swap: int | None) -> int:
+    """Refuse limits that would stall or kill processes, and return the bytes to be swapped out."""
     if not ct.runs:
-        return
+        return 0
     names = "max", "swap.max", "current", "swap.current", "stat"
     files = [*(f"{cgroup(ct.vm_id)}/memory.{name}" for name in names), MEMINFO, SWAPPINESS]
     memory_max, swap_max, current, swapped, stat, meminfo, swappiness = fetch_files(ct.node, files)
     # A raw line may have set other limits than the configuration's.
     swap_limit = parse_limit(swap_max, ct.conf.swap)
     if memory >= parse_limit(memory_max, ct.conf.memory) and (swap is None or swap >= swap_limit):
-        return
+        return 0
     if not current or not stat:
         raise ApiError(
             409, f"The memory usage of VM {ct.vm_id} is unknown; stop it to lower a limit"
@@ -336,18 +347,22 @@ def refuse_to_kill(ct: Container, memory: int, swap: int | None) -> None:
     free = parse_counters(meminfo)["SwapFree"] * 1024 if int(swappiness or 0) else 0
     on_node = swapped_out + free
     swap = int(min(ct.conf.swap, swap_limit)) if swap is None else swap
-    if sizes["unevictable"] > memory:
+    # Processes stall above memory.high (calculate_memory_constraints in PVE::LXC::Config).
+    high = memory - min(memory // 128, 128 * MIB)
+    if sizes["unevictable"] > high:
         cause = f"VM {ct.vm_id} has locked {sizes['unevictable'] // MIB} MB in memory"
         limits = f"{memory // MIB} MB"
-    elif used + swapped_out > memory + min(swap, on_node):
+    elif used + swapped_out > high + min(swap, on_node):
         cause = f"VM {ct.vm_id} uses {used // MIB} MB of memory and {swapped_out // MIB} MB of swap"
         limits = f"{memory // MIB} MB of memory and {swap // MIB} MB of swap"
         if on_node < swap:
             available = f"only {on_node // MIB} MB of swap" if on_node else "no swap"
             limits += f" (but its node has {available} available)"
     else:
-        return
-    raise ApiError(409, f"{cause}; with {limits}, the kernel would kill its processes")
+        return max(0, used - high)
+    harm = "the kernel would stall or kill its processes"
+    reason = f"throttling begins at {high // MIB} MB (memory.high)"
+    raise ApiError(409, f"{cause}; with {limits}, {harm}, because {reason}")
 
 
 @Endpoint(

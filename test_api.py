@@ -866,17 +866,18 @@ def test_setting_more_memory_than_the_node_has_warns(cluster, node, memory, warn
 
 
 # The container uses 550 MB, including a tmpfs of 50 MB and `slab` MB that the kernel can reclaim.
-# The host has 100 MB of free swap. `allowed` is the lowest accepted value of `parameter`.
+# The host has 100 MB of free swap. `allowed` is the lowest accepted value of `parameter`, given
+# that memory.high is 1/128 below the limit.
 @table(
     "slab, swapped, limits, parameters, parameter, allowed",
     {
-        "no swap": (0, 0, {"swap": 0}, {}, "memory", 550),
-        "free swap of the host": (0, 0, {"swap": 512}, {}, "memory", 450),
-        "small swap limit": (0, 0, {"swap": 50}, {}, "memory", 500),
-        "swap removed": (0, 0, {"swap": 1024}, {"swap": 0}, "memory", 550),
-        "reclaimable slab": (300, 0, {"swap": 0}, {}, "memory", 250),
-        "less swap than is in use": (0, 400, {"memory": 600}, {"memory": 600}, "swap", 350),
-        "swap in use and free swap": (0, 400, {"swap": 512}, {}, "memory", 450),
+        "no swap": (0, 0, {"swap": 0}, {}, "memory", 555),
+        "free swap of the host": (0, 0, {"swap": 512}, {}, "memory", 454),
+        "small swap limit": (0, 0, {"swap": 50}, {}, "memory", 504),
+        "swap removed": (0, 0, {"swap": 1024}, {"swap": 0}, "memory", 555),
+        "reclaimable slab": (300, 0, {"swap": 0}, {}, "memory", 252),
+        "less swap than is in use": (0, 400, {"memory": 600}, {"memory": 600}, "swap", 355),
+        "swap in use and free swap": (0, 400, {"swap": 512}, {}, "memory", 454),
     },
 )
 def test_memory_is_not_set_below_what_is_in_use(
@@ -947,15 +948,58 @@ def test_memory_is_compared_with_the_limit_in_force(cluster, node, in_force, par
     assert change(cluster, "memory", **parameters).status == status
 
 
+@table(
+    "memory, high",
+    {"1 GB": (1024, 1016), "8 GB": (8192, 8128), "16 GB": (16384, 16256), "32 GB": (32768, 32640)},
+)
+def test_the_usage_must_fit_below_memory_high(api, memory, high):
+    api.host.set_meminfo(MemTotal=65536)
+    api.host.add(104, running=True, memory=65536, swap=0)
+    set_cgroup(api.host, current=high * MIB + 4096, stat="file 0", swap_current=0)
+    error = Mentions(f"with {memory} MB", "stall", f"{high} MB (memory.high)")
+    assert_error(change(api, "memory", memory=memory), 409, "nothing_done", error=error)
+    set_cgroup(api.host, current=high * MIB)
+    assert_success(change(api, "memory", memory=memory), f"Memory set to {memory} MB for VM 104")
+
+
+@on_both_nodes
+@table(
+    "memory, warnings",
+    {
+        "below the usage": (512, [Mentions("swapping out about 42 MB")]),
+        "just above the usage": (554, [Mentions("swapping out about 1 MB")]),
+        "nothing more is swapped out": (555, []),
+    },
+)
+def test_a_limit_that_fits_only_by_swapping_warns(cluster, node, memory, warnings):
+    cluster.host.add(104, node=node, running=True)
+    response = change(cluster, "memory", memory=memory)
+    assert_success(response, f"Memory set to {memory} MB for VM 104", warned(warnings))
+
+
+def test_a_limit_that_pct_refuses_does_not_warn_of_swapping(api):
+    api.host.add(104, running=True, lock="backup")
+    assert change(api, "memory", memory=512).status == 409
+    assert operations(api)[0]["warnings"] == []
+
+
+@table("name, swap", {"memory.high": ("high", None), "memory.swap.max": ("swap.max", 0)})
+def test_setting_memory_warns_of_raw_lines_for_the_other_limits_that_it_sets(api, name, swap):
+    line = f"lxc.cgroup2.memory.{name}: 200M"
+    api.host.add(104, lines=[line])
+    response = change(api, "memory", swap=swap)
+    assert_success(response, "Memory set to 1024 MB for VM 104", warned([Mentions(line)]))
+
+
 def test_locked_pages_are_neither_dropped_nor_swapped(api):
     api.host.add(104, running=True, swap=4096)
     api.host.set_meminfo(SwapFree=4096)
     stat = f"file {500 * MIB}\nactive_file {20 * MIB}\nunevictable {480 * MIB}"
     set_cgroup(api.host, stat=stat, swap_current=0)
     error = Mentions("locked 480 MB")
-    assert_error(change(api, "memory", memory=479), 409, "nothing_done", error=error)
-    assert_error(change(api, "memory", memory=579, swap=0), 409, "nothing_done")
-    assert change(api, "memory", memory=480).status == 200
+    assert_error(change(api, "memory", memory=483), 409, "nothing_done", error=error)
+    assert_error(change(api, "memory", memory=584, swap=0), 409, "nothing_done")
+    assert change(api, "memory", memory=484).status == 200
 
 
 @table("swappiness, status", {"0": (0, 409), "1": (1, 200)})
@@ -6919,8 +6963,8 @@ def test_pct_that_is_killed_on_another_node_is_unknown(cluster):
 
 def test_memory_in_use_is_checked_on_another_node(cluster):
     cluster.host.add(104, node="pve2", running=True, swap=0)
-    assert_error(change(cluster, "memory", memory=556), 409, "nothing_done")
-    assert_success(change(cluster, "memory", memory=557), "Memory set to 557 MB for VM 104")
+    assert_error(change(cluster, "memory", memory=561), 409, "nothing_done")
+    assert_success(change(cluster, "memory", memory=562), "Memory set to 562 MB for VM 104")
 
 
 @table(
