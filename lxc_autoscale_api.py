@@ -3661,12 +3661,29 @@ def runs_on_other_node(ct: Container, report: ContainerReport | None) -> bool | 
 
 
 def reported_usage(ct: Container, runs: bool | None, report: ContainerReport | None) -> Usage:
-    """Return the usage in a report, unless that predates the container's last start or stop."""
+    """Return the usage in a report, without what a start, a stop or a rollback has outdated."""
     if not report or report.runs != runs:
         return Usage()
     down_at = last_down.get(ct.vm_id, 0)
     has_restarted = report.time <= down_at and is_recent(down_at)  # the clock may be set back
-    return Usage() if runs and has_restarted else report.usage
+    if runs and has_restarted:
+        return Usage()
+    # A rollback restores size= at once, while the last report still describes the grown disk.
+    # A newer report counts, because a disk can also stay larger than size=.
+    size = ct.conf.size("rootfs")
+    if size and size < (report.usage.disk_size or 0) and is_modified_since(ct, report.time):
+        return report.usage._replace(disk_used=None)
+    return report.usage
+
+
+@in_time
+def is_modified_since(ct: Container, report_time: int) -> bool:
+    """Return whether a container's configuration file is at least as new as a recent report."""
+    try:
+        modified = os.stat(pve_path(f"nodes/{ct.node.name}/lxc/{ct.vm_id}.conf")).st_mtime
+    except FileNotFoundError:  # Proxmox is replacing it
+        return True
+    return report_time <= modified and is_recent(modified)  # the clock may be set back
 
 
 measuring_lock = threading.Lock()

@@ -2807,7 +2807,7 @@ REPORT = {
     "cpu": 0.25,
     "maxmem": 2 * GIB,
     "mem": 300 * MIB,
-    "maxdisk": 9 * GIB,
+    "maxdisk": 8 * GIB,
     "disk": 3 * GIB,
     "netin": 11,
     "netout": 12,
@@ -6858,6 +6858,44 @@ def test_cpu_usage_is_true_or_null(cluster, node, report, node_share, percent, u
     cluster.host.report_node(node, cpu=node_share)
     cluster.host.report_container(104, **{**REPORT, **report})
     assert_status_and_list_show(cluster, cpu_usage=percent, uptime=uptime, disk_used=3)
+
+
+# `written` is the time of the configuration file, in seconds after that of the report.
+@on_both_nodes
+@table(
+    "size, reported_size, written, disk, used",
+    {
+        "rolled back": ("8G", 16 * GIB, 5, 8, None),
+        "rolled back in the same second": ("8G", 16 * GIB, 0, 8, None),
+        "it stays larger": ("8G", 16 * GIB, -1, 8, 3),
+        "the clock was set back": ("8G", 16 * GIB, 86400, 8, 3),
+        "grown": ("16G", 8 * GIB, 5, 16, 3),
+        "another setting has changed": ("8G", 8 * GIB, 5, 8, 3),
+        "no size of its own": ("0T", 16 * GIB, 5, 16, 3),
+        "no size in the report": ("8G", "U", 5, 8, 3),
+    },
+)
+def test_the_usage_of_a_grown_disk_is_unknown_after_a_rollback(
+    cluster, node, size, reported_size, written, disk, used
+):
+    host = cluster.host
+    host.add(104, node=node, running=True, rootfs=f"local-zfs:subvol-104-disk-0,size={size}")
+    host.report_container(104, age=5, **{**REPORT, "maxdisk": reported_size})
+    modified = module.parse_reports((host.pve / ".rrd").read_text()).containers[104].time + written
+    os.utime(host.config_path(104), (modified, modified))
+    assert_status_and_list_show(cluster, disk=disk, disk_used=used, cpu_usage=25)
+    samples = samples_of(cluster, "container_disk_usage_bytes")
+    assert list(samples.values()) == ([used * GIB] if used and node == "pve1" else [])
+
+
+def test_only_a_missing_configuration_counts_as_being_replaced(monkeypatch, tmp_path):
+    proxmox = module.ProxmoxConfig(pve_dir=str(tmp_path))
+    monkeypatch.setattr(module, "config", module.Config(proxmox=proxmox))
+    ct = module.Container(104, module.Node("pve1"), "")
+    assert module.is_modified_since(ct, int(time.time()))
+    (tmp_path / "nodes").symlink_to("nodes")
+    with pytest.raises(module.ApiError, match="cannot be read"):
+        module.is_modified_since(ct, int(time.time()))
 
 
 @on_both_nodes
