@@ -271,8 +271,9 @@ class Endpoint:
         # new_vm_id is optional, but by then the daemon has chosen one.
         known = [name for name, needed in self.parameters.items() if needed or name == "new_vm_id"]
         self.success.format(**dict.fromkeys(known))
-        ENDPOINTS[self.path] = self
-        ENDPOINTS[self.path.replace("/resource/vm/", "/resource/lxc/")] = self
+        for path in self.path, self.path.replace("/resource/vm/", "/resource/lxc/"):
+            if ENDPOINTS.setdefault(path, self) is not self:
+                raise TypeError(f"{path} already has an endpoint, and a path can have only one")
         return function
 
 
@@ -6065,10 +6066,15 @@ def main() -> int:
 
 
 def check_endpoints() -> None:
-    """Fail at import, and not in a request, if a parameter has no rule."""
+    """Fail at import, and not in a request, if an endpoint's signature cannot work."""
     for route in ENDPOINTS.values():
+        if aliases := route.parameters.keys() & ALIASES.keys():
+            raise TypeError(f"{route.path} cannot take {aliases}, which ALIASES renames")
         if missing := route.parameters.keys() - PARAMETERS.keys():
             raise TypeError(f"PARAMETERS has no rule for {missing}")
+        returns = route.call.__annotations__.get("return")
+        if route.method in CHANGE_METHODS and returns not in ("None", "Cloned"):
+            raise TypeError(f"{route.path} is a change, so its return type must be None or Cloned")
 
 
 check_endpoints()

@@ -779,6 +779,29 @@ def test_a_parameter_without_a_rule_fails_at_import(tmp_path):
     assert (result.returncode, result.stderr) == (1, Mentions("TypeError", "no rule for {'state'}"))
 
 
+@table(
+    "path, signature, error",
+    {
+        "a path that is taken": ("/scale/ram", "() -> None", "already has"),
+        "the path of another method": ("/snapshot/list", "() -> None", "already has"),
+        "the second name of a path": ("/resource/lxc/list", "() -> None", "already has"),
+        "an alias": ("/new", "(change, vm_id, hostname) -> None", "ALIASES"),
+        "Success": ("/new", "(change, vm_id) -> Success", "return type"),
+        "Success with a type": ("/new", "(change, vm_id) -> Success[Cloned]", "return type"),
+        "a Response": ("/new", "(change, vm_id) -> Annotated[Response, JSON]", "return type"),
+        "no annotation": ("/new", "(change, vm_id)", "return type"),
+        "no slip": ("/new", "(change, vm_id) -> None", None),
+    },
+)
+def test_a_slip_in_a_new_endpoint_fails_at_import(tmp_path, path, signature, error):
+    check = "\ncheck_endpoints()\n"
+    endpoint = f"@Endpoint('POST', '{path}')\ndef new{signature}: pass\n"
+    (tmp_path / "slip.py").write_text(MODULE.read_text().replace(check, endpoint + check))
+    result = run([sys.executable, "-IS", tmp_path / "slip.py", "--version"])
+    expected = (1, Mentions(f"TypeError: {path}", error)) if error else (0, "")
+    assert (result.returncode, result.stderr) == expected
+
+
 # Scaling
 
 
@@ -8957,7 +8980,7 @@ def test_the_openapi_examples_change_nothing_if_sent_as_they_are(api):
     api.host.add(105, running=True)
     paths = api.get("/openapi.json").body["paths"]
     posts = {path: methods["post"] for path, methods in paths.items() if "post" in methods}
-    assert len(posts) == 10
+    assert set(posts) == {path for method, path, _ in CHANGES.values() if method == "POST"}
     for path, description in posts.items():
         example = description["requestBody"]["content"]["application/json"]["example"]
         assert api.post(path, example).status in (400, 404), path
