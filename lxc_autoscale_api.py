@@ -85,7 +85,7 @@ from typing import (
 )
 from urllib.parse import parse_qsl, unquote
 
-VERSION = "1.6.7"
+VERSION = "1.6.8"
 CONFIG_PATH = "/etc/lxc_autoscale_ml/lxc_autoscale_api.yaml"
 SAMPLE_KEY = "your-secret-api-key"
 
@@ -458,6 +458,9 @@ def roll_back(change: Change, vm_id: int, snapshot_name: str) -> None:
     (`lxc.environment.runtime` on VE 9) and raw lines, which may hold secrets. Restoring the line of
     a shrunken disk with `pct set` does not grow it, and only makes `size=` wrong. Under HA, a
     running container is restarted even if Proxmox refuses, for example for an offline storage.
+
+    On ZFS, a rollback that fails midway leaves the container stopped. While Ceph is down, changes
+    fail after 1 to 5 minutes, and a rollback leaves the container stopped and locked.
     """
     ct = change.ct
     if snapshot_name not in ct.snapshots():
@@ -572,6 +575,12 @@ def clone(
     fails during the copy. A half-made clone can leave a volume that no container shows, even after
     its deletion. Find it with `pvesm list STORAGE --vmid ID` (a directory or btrfs needs the
     content type `images`), and remove it with `pvesm free`.
+
+    On LVM-thin, an inactive volume counts as empty. A template is usually inactive until its first
+    full clone; on VE 9, so is a container that has not run since the boot.
+
+    An id from `containers.allowed` or `new_vm_id` has to satisfy `next-id` in datacenter.cfg only
+    if that has `enforce=1`. A `new_vm_id` that does not then gets 409.
 
     Addresses in raw `lxc.net` lines count as static, and `ip` does not replace them. The clone of a
     running container does not get the text of the Notes field in Proxmox's web interface.
@@ -903,7 +912,11 @@ def fetch_conflict(own_id: int, claims: dict[IPAddress, int]) -> tuple[str, bool
 
 @Endpoint("DELETE", "/clone/delete", "Deleted VM {vm_id}", is_heavy=True)
 def delete_clone(change: Change, vm_id: int) -> None:
-    """Destroy a container, running or stopped, whether or not it is a clone."""
+    """Destroy a container, running or stopped, whether or not it is a clone.
+
+    Since pve-container 6.1.11, a busy or offline volume stays, with a warning. Remove it with
+    `pvesm free`.
+    """
     destroy = DESTROY._replace(refusals_if_unchanged=root_disk_refusals(change.ct))
     try:
         change.pct(destroy, force=True)  # pct refuses a protected container before it stops it
@@ -2577,13 +2590,16 @@ def show_status(vm_id: int) -> Success[ContainerStatus]:
     """Show a container's state, usage and IP addresses.
 
     - `cores` is null without a limit. `cpu` is the lower of `cores` and cpulimit, and `cpu_usage`
-      the percentage of that used in the last 10 s. It can exceed 100 after scaling down. It is
-      null for up to 25 s after a start, and in the first report after pvestatd restarts.
-      In rare cases, it shows one wrong value instead, which can be 0.
+      the percentage of that used in the last 10 s. Just after scaling, it can be too low or above
+      100. It is null for about 25 s after a start, and in the first report after pvestatd restarts.
+      Then, or at a stop, it can also show one wrong value, even 0. It never reaches 100 if the node
+      has fewer CPUs than `cpu`, or a raw line pins the container to fewer.
+    - `disk_used` is null if the last report has a larger disk than `disk`, and the configuration
+      has been written since, as after a rollback. On ext4, this misses a growth of a few percent.
     - `memory_used` excludes the page cache and tmpfs. `memory_shared` is tmpfs, which also counts
       towards the limit.
     - `pressure` is a moving average of the percentage of time in which a task stalled. Without CPU
-      pressure, more cores do not help.
+      pressure, more cores do not help. It stays high for a while after a shortage.
     - `addresses` starts with the one at which others reach it, and is empty until there is one.
     - `last_backup` is null if the last backup failed, and after a migration. A clone with the id
       and name of a deleted container shows that container's backup.
@@ -4928,6 +4944,13 @@ containers in its pool and sees only its pool's operations, and its clones join 
 A container may have 100 unfinished changes. A queued change is cancelled if its client disconnects
 or half-closes, and gets 409 or 503 after 60 s; with respond-async, it may wait for an hour. Each
 API key has its own idempotency keys, which last as long as their changes are in /operations.
+Those of each resource pool are counted separately, so its clients cannot push out others' keys.
+Idempotency keys are lost if their record is unreadable, in an upgrade from 1.4.0 or earlier, and in
+a downgrade to 1.5.0, so let clients finish their retries before you switch.
+
+Clones, snapshots, rollbacks and deletions share three quarters of `proxmox.max_commands`. If that
+many hang, the next such change gets 503. Hanging commands delay a start, stop or scaling request by
+up to 30 s. If very many hang, that request can get 503.
 
 While a change is queued, somebody may replace its container by another with the same id. The daemon
 notices that by the MAC addresses, and refuses the change. It cannot tell two containers apart if

@@ -9955,13 +9955,13 @@ def test_the_readmes_retry_can_be_run_again_after_it_has_printed_000(start, tmp_
     assert old.host.changes() == ["pct clone 104 100 --hostname web-03", "pct start 100"]
 
 
-def run_readme_script(api, directory, rounds):
+def run_readme_script(api, directory, rounds, each_round=":"):
     """Run the README's autoscaler for so many rounds, and then its command to prune snapshots."""
     blocks = re.findall(r"(?ms)^```sh\n(.*?)^```", (HERE / "README.md").read_text())
     script = "".join(block for block in blocks if "$URL" in block)
     script = script.replace("127.0.0.1:5001", f"127.0.0.1:{api.port}")
     link_commands(directory, SHELL_COMMANDS)
-    count = f"sleep() {{ round=$((round + 1)); [ $round -le {rounds} ]; }}\n"
+    count = f"sleep() {{ round=$((round + 1)); {each_round}; [ $round -le {rounds} ]; }}\n"
     result = run(["sh", "-c", count + script], env={"KEY": KEY, "PATH": str(directory)})
     assert (result.returncode, result.stderr) == (0, "")
 
@@ -9984,6 +9984,27 @@ def test_the_readmes_autoscaler_follows_the_load(api, tmp_path, container, usage
     api.host.add(104, **container)
     api.host.report_container(104, cpus=container.get("cores") or 2, cpu=usage)
     run_readme_script(api, tmp_path, rounds=3)
+    assert api.host.changes() == [f"pct set 104 --cores {count}" for count in cores]
+
+
+@needs("curl", "jq")
+@table(
+    "readings, cores",
+    {
+        "single low readings": ([0, 0.5, 0, 0.5], []),
+        "an unknown reading in between": ([0, "U", 0], []),
+        "two in a row": ([0.5, 0, 0], [3]),
+        "it counts anew after scaling": ([0, 0, 0], [3]),
+        "four in a row": ([0, 0, 0, 0], [3, 2]),
+    },
+)
+def test_the_readmes_autoscaler_scales_down_after_two_low_readings(api, tmp_path, readings, cores):
+    api.host.add(104, running=True, cores=4)
+    reports = api.host.pve / ".rrd"
+    for number, share in enumerate([*readings, "U"], 1):  # the last sleep ends the loop
+        api.host.report_container(104, cpus=4, cpu=share)
+        shutil.copy(reports, f"{reports}.{number}")
+    run_readme_script(api, tmp_path, len(readings), f"cat '{reports}'.$round >'{reports}'")
     assert api.host.changes() == [f"pct set 104 --cores {count}" for count in cores]
 
 
