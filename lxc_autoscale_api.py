@@ -362,8 +362,8 @@ def refuse_to_kill(ct: Container, memory: int, swap: int | None) -> int:
     else:
         return max(0, used - high)
     harm = "the kernel would stall or kill its processes"
-    reason = f"throttling begins at {high // MIB} MB (memory.high)"
-    raise ApiError(409, f"{cause}; with {limits}, {harm}, because {reason}")
+    usable = f"only {high // MIB} MB of that memory are usable, up to memory.high"
+    raise ApiError(409, f"{cause}; with {limits}, {harm} ({usable})")
 
 
 @Endpoint(
@@ -378,6 +378,7 @@ def grow_disk(
     """Grow a container's disk by disk_size GB.
 
     With `current_size` (0 means none), a repeated request gets 409 once the disk has grown.
+    Adding more than the storage has free succeeds with a warning, except on thick LVM.
     """
     if change.ct.conf.flag("template"):  # pct would grow its read-only volume, and then fail
         raise ApiError(409, f"VM {vm_id} is a template, whose disks cannot grow")
@@ -2592,10 +2593,11 @@ def show_status(vm_id: int) -> Success[ContainerStatus]:
     - `cores` is null without a limit. `cpu` is the lower of `cores` and cpulimit, and `cpu_usage`
       the percentage of that used in the last 10 s. Just after scaling, it can be too low or above
       100. It is null for about 25 s after a start, and in the first report after pvestatd restarts.
-      Then, or at a stop, it can also show one wrong value, even 0. It never reaches 100 if the node
-      has fewer CPUs than `cpu`, or a raw line pins the container to fewer.
-    - `disk_used` is null if the last report has a larger disk than `disk`, and the configuration
-      has been written since, as after a rollback. On ext4, this misses a growth of a few percent.
+      One value can be wrong, even 0, when pvestatd or any container on the node starts or stops.
+      It stays below 100 if the node has fewer CPUs than `cpu`, or the container is pinned to fewer.
+    - `disk_used` is null from a rollback that shrinks the disk until the next report. On ext4, a
+      difference of a few percent goes unnoticed. If the disk stays larger than `disk`, every change
+      of the configuration causes such a gap.
     - `memory_used` excludes the page cache and tmpfs. `memory_shared` is tmpfs, which also counts
       towards the limit.
     - `pressure` is a moving average of the percentage of time in which a task stalled. Without CPU

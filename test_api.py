@@ -979,7 +979,7 @@ def test_the_usage_must_fit_below_memory_high(api, memory, high):
     api.host.set_meminfo(MemTotal=65536)
     api.host.add(104, running=True, memory=65536, swap=0)
     set_cgroup(api.host, current=high * MIB + 4096, stat="file 0", swap_current=0)
-    error = Mentions(f"with {memory} MB", "stall", f"{high} MB (memory.high)")
+    error = Mentions(f"with {memory} MB", "stall", f"only {high} MB", "memory.high")
     assert_error(change(api, "memory", memory=memory), 409, "nothing_done", error=error)
     set_cgroup(api.host, current=high * MIB)
     assert_success(change(api, "memory", memory=memory), f"Memory set to {memory} MB for VM 104")
