@@ -300,9 +300,9 @@ def set_cores(change: Change, vm_id: int, cores: int) -> None:
 def set_memory(change: Change, vm_id: int, memory: int, swap: int | None = None) -> None:
     """Set a container's memory limit and optionally its swap, in MB.
 
-    Proxmox lets the kernel throttle a container at `memory.high`, which is 1/128 below the limit,
-    but at most 128 MB. Lowering a limit gets 409 unless the usage, without caches, fits below that
-    and into the available swap. A raw line for a limit takes over again at the next start.
+    The kernel throttles a container at `memory.high`, which Proxmox sets below the limit by 1/128
+    or by 128 MB, whichever is less. Lowering a limit gets 409 if the usage without caches exceeds
+    `memory.high` plus the available swap. A raw line for a limit applies again at the next start.
     """
     to_swap_out = refuse_to_kill(change.ct, memory * MIB, None if swap is None else swap * MIB)
     node_memory = memory_of(change.node)
@@ -577,11 +577,11 @@ def clone(
     its deletion. Find it with `pvesm list STORAGE --vmid ID` (a directory or btrfs needs the
     content type `images`), and remove it with `pvesm free`.
 
-    On LVM-thin, an inactive volume counts as empty. A template is usually inactive until its first
-    full clone; on VE 9, so is a container that has not run since the boot.
+    The check for free space counts an inactive LVM-thin volume as empty. A template is usually
+    inactive until its first full clone; on VE 9, so is a container that has not run since the boot.
 
     An id from `containers.allowed` or `new_vm_id` has to satisfy `next-id` in datacenter.cfg only
-    if that has `enforce=1`. A `new_vm_id` that does not then gets 409.
+    if that has `enforce=1`. In that case, a `new_vm_id` that violates it gets 409.
 
     Addresses in raw `lxc.net` lines count as static, and `ip` does not replace them. The clone of a
     running container does not get the text of the Notes field in Proxmox's web interface.
@@ -2593,15 +2593,15 @@ def show_status(vm_id: int) -> Success[ContainerStatus]:
     - `cores` is null without a limit. `cpu` is the lower of `cores` and cpulimit, and `cpu_usage`
       the percentage of that used in the last 10 s. Just after scaling, it can be too low or above
       100. It is null for about 25 s after a start, and in the first report after pvestatd restarts.
-      One value can be wrong, even 0, when pvestatd or any container on the node starts or stops.
       It stays below 100 if the node has fewer CPUs than `cpu`, or the container is pinned to fewer.
-    - `disk_used` is null from a rollback that shrinks the disk until the next report. On ext4, a
-      difference of a few percent goes unnoticed. If the disk stays larger than `disk`, every change
-      of the configuration causes such a gap.
+      One value can be wrong, even 0, when pvestatd or any container on the node starts or stops.
+    - After a rollback has shrunk the root disk, `disk_used` is null until the next report. On ext4,
+      a shrink of a few percent goes unnoticed. If a disk stays larger than its configured size,
+      every change of the configuration makes `disk_used` null until the next report.
     - `memory_used` excludes the page cache and tmpfs. `memory_shared` is tmpfs, which also counts
       towards the limit.
     - `pressure` is a moving average of the percentage of time in which a task stalled. Without CPU
-      pressure, more cores do not help. It stays high for a while after a shortage.
+      pressure, more cores do not help. Pressure stays high for a while after a shortage.
     - `addresses` starts with the one at which others reach it, and is empty until there is one.
     - `last_backup` is null if the last backup failed, and after a migration. A clone with the id
       and name of a deleted container shows that container's backup.
@@ -4946,9 +4946,9 @@ containers in its pool and sees only its pool's operations, and its clones join 
 A container may have 100 unfinished changes. A queued change is cancelled if its client disconnects
 or half-closes, and gets 409 or 503 after 60 s; with respond-async, it may wait for an hour. Each
 API key has its own idempotency keys, which last as long as their changes are in /operations.
-Those of each resource pool are counted separately, so its clients cannot push out others' keys.
+Each resource pool has its own history, so its clients cannot push out others' idempotency keys.
 Idempotency keys are lost if their record is unreadable, in an upgrade from 1.4.0 or earlier, and in
-a downgrade to 1.5.0, so let clients finish their retries before you switch.
+a downgrade to 1.5.0, so let clients finish their retries before you switch versions.
 
 Clones, snapshots, rollbacks and deletions share three quarters of `proxmox.max_commands`. If that
 many hang, the next such change gets 503. Hanging commands delay a start, stop or scaling request by
