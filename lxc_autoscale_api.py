@@ -103,6 +103,8 @@ SPARE_COMMANDS = 16  # beyond proxmox.max_commands, if that many commands hang
 MAX_SSH = 4  # reads of another node's status at once: its sshd drops logins if there are many
 MAX_LOG_LINES = 20000  # log lines that wait to be written
 MIN_AVAILABLE = 4 << 20  # bytes below which a file system is full; an overflow leaves up to 1 MB
+MIN_ROOM_MB = 5  # that a lowered memory limit must leave for program code; with 2, Redis hung
+LOW_ROOM_MB = 20  # the same, below which the response has a warning
 
 FILE_SECONDS = 5  # for Proxmox's files to be read
 REPLACE_SECONDS = 0.2  # for a file that Proxmox replaces to be there again
@@ -301,15 +303,14 @@ def set_memory(change: Change, vm_id: int, memory: int, swap: int | None = None)
     """Set a container's memory limit and optionally its swap, in MB.
 
     The kernel throttles a container at `memory.high`, which Proxmox sets below the limit by 1/128
-    or by 128 MB, whichever is less. Lowering a limit gets 409 if the usage without caches exceeds
-    `memory.high` plus the available swap. A raw line for a limit applies again at the next start.
+    or by 128 MB, whichever is less. Lowering a limit gets 409 unless the usage without caches stays
+    at least 5 MB below `memory.high` plus the available swap, because program code needs room too.
+    Less than 20 MB causes a warning. A raw line for a limit applies again at the next start.
     """
-    to_swap_out = refuse_to_kill(change.ct, memory * MIB, None if swap is None else swap * MIB)
+    warnings = refuse_to_kill(change.ct, memory * MIB, None if swap is None else swap * MIB)
     node_memory = memory_of(change.node)
     change.pct(SET_LIVE if change.ct.runs else SET, memory=memory, swap=swap)
-    if to_swap_out:
-        amount = f"about {math.ceil(to_swap_out / MIB)} MB"
-        change.warn(f"VM {vm_id} fits only by swapping out {amount}, which may slow it down")
+    change.warnings += warnings
     if node_memory and node_memory < memory * MIB:
         change.warn(f"VM {vm_id} now has more memory than its node ({node_memory // MIB} MB)")
     warn_of_raw_lines(change, "memory.max")
@@ -325,17 +326,17 @@ def warn_of_raw_lines(change: Change, name: str) -> None:
             change.warn(f"VM {change.vm_id} has a raw line that overrides this: {key}: {value}")
 
 
-def refuse_to_kill(ct: Container, memory: int, swap: int | None) -> int:
-    """Refuse limits that would stall or kill processes, and return the bytes to be swapped out."""
+def refuse_to_kill(ct: Container, memory: int, swap: int | None) -> list[str]:
+    """Refuse limits that would stall or kill processes, and return warnings if they are tight."""
     if not ct.runs:
-        return 0
+        return []
     names = "max", "swap.max", "current", "swap.current", "stat"
     files = [*(f"{cgroup(ct.vm_id)}/memory.{name}" for name in names), MEMINFO, SWAPPINESS]
     memory_max, swap_max, current, swapped, stat, meminfo, swappiness = fetch_files(ct.node, files)
     # A raw line may have set other limits than the configuration's.
     swap_limit = parse_limit(swap_max, ct.conf.swap)
     if memory >= parse_limit(memory_max, ct.conf.memory) and (swap is None or swap >= swap_limit):
-        return 0
+        return []
     if not current or not stat:
         raise ApiError(
             409, f"The memory usage of VM {ct.vm_id} is unknown; stop it to lower a limit"
@@ -350,17 +351,24 @@ def refuse_to_kill(ct: Container, memory: int, swap: int | None) -> int:
     swap = int(min(ct.conf.swap, swap_limit)) if swap is None else swap
     # Processes stall above memory.high (calculate_memory_constraints in PVE::LXC::Config).
     high = memory - min(memory // 128, 128 * MIB)
+    room_mb = (high + min(swap, on_node) - used - swapped_out) // MIB
     if sizes["unevictable"] > high:
         cause = f"VM {ct.vm_id} has locked {sizes['unevictable'] // MIB} MB in memory"
         limits = f"{memory // MIB} MB"
-    elif used + swapped_out > high + min(swap, on_node):
+    elif room_mb < MIN_ROOM_MB:
         cause = f"VM {ct.vm_id} uses {used // MIB} MB of memory and {swapped_out // MIB} MB of swap"
+        cause += f", and needs at least {MIN_ROOM_MB} MB more for program code"
         limits = f"{memory // MIB} MB of memory and {swap // MIB} MB of swap"
         if on_node < swap:
             available = f"only {on_node // MIB} MB of swap" if on_node else "no swap"
             limits += f" (but its node has {available} available)"
     else:
-        return max(0, used - high)
+        risks = []
+        if used > high:
+            risks.append(f"fits only by swapping out at least {math.ceil((used - high) / MIB)} MB")
+        if room_mb < LOW_ROOM_MB:
+            risks.append(f"has only {room_mb} MB left for program code and cached files")
+        return [f"VM {ct.vm_id} {risk}, which may slow it down" for risk in risks]
     harm = "the kernel would stall or kill its processes"
     usable = f"only {high // MIB} MB of that memory are usable, up to memory.high"
     raise ApiError(409, f"{cause}; with {limits}, {harm} ({usable})")

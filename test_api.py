@@ -890,17 +890,17 @@ def test_setting_more_memory_than_the_node_has_warns(cluster, node, memory, warn
 
 # The container uses 550 MB, including a tmpfs of 50 MB and `slab` MB that the kernel can reclaim.
 # The host has 100 MB of free swap. `allowed` is the lowest accepted value of `parameter`, given
-# that memory.high is 1/128 below the limit.
+# that memory.high is 1/128 below the limit, and that 5 MB must be left.
 @table(
     "slab, swapped, limits, parameters, parameter, allowed",
     {
-        "no swap": (0, 0, {"swap": 0}, {}, "memory", 555),
-        "free swap of the host": (0, 0, {"swap": 512}, {}, "memory", 454),
-        "small swap limit": (0, 0, {"swap": 50}, {}, "memory", 504),
-        "swap removed": (0, 0, {"swap": 1024}, {"swap": 0}, "memory", 555),
-        "reclaimable slab": (300, 0, {"swap": 0}, {}, "memory", 252),
-        "less swap than is in use": (0, 400, {"memory": 600}, {"memory": 600}, "swap", 355),
-        "swap in use and free swap": (0, 400, {"swap": 512}, {}, "memory", 454),
+        "no swap": (0, 0, {"swap": 0}, {}, "memory", 560),
+        "free swap of the host": (0, 0, {"swap": 512}, {}, "memory", 459),
+        "small swap limit": (0, 0, {"swap": 50}, {}, "memory", 509),
+        "swap removed": (0, 0, {"swap": 1024}, {"swap": 0}, "memory", 560),
+        "reclaimable slab": (300, 0, {"swap": 0}, {}, "memory", 258),
+        "less swap than is in use": (0, 400, {"memory": 600}, {"memory": 600}, "swap", 360),
+        "swap in use and free swap": (0, 400, {"swap": 512}, {}, "memory", 459),
     },
 )
 def test_memory_is_not_set_below_what_is_in_use(
@@ -975,22 +975,43 @@ def test_memory_is_compared_with_the_limit_in_force(cluster, node, in_force, par
     "memory, high",
     {"1 GB": (1024, 1016), "8 GB": (8192, 8128), "16 GB": (16384, 16256), "32 GB": (32768, 32640)},
 )
-def test_the_usage_must_fit_below_memory_high(api, memory, high):
+def test_the_usage_must_leave_room_below_memory_high(api, memory, high):
     api.host.set_meminfo(MemTotal=65536)
     api.host.add(104, running=True, memory=65536, swap=0)
-    set_cgroup(api.host, current=high * MIB + 4096, stat="file 0", swap_current=0)
-    error = Mentions(f"with {memory} MB", "stall", f"only {high} MB", "memory.high")
+    set_cgroup(api.host, current=(high - 5) * MIB + 4096, stat="file 0", swap_current=0)
+    error = Mentions(f"with {memory} MB", "stall", f"only {high} MB", "memory.high", "5 MB more")
     assert_error(change(api, "memory", memory=memory), 409, "nothing_done", error=error)
-    set_cgroup(api.host, current=high * MIB)
-    assert_success(change(api, "memory", memory=memory), f"Memory set to {memory} MB for VM 104")
+    set_cgroup(api.host, current=(high - 5) * MIB)
+    response, data = change(api, "memory", memory=memory), warned([Mentions("only 5 MB left")])
+    assert_success(response, f"Memory set to {memory} MB for VM 104", data)
+
+
+# The new limit is 1,024 MB, so memory.high is 1,016 MB.
+@on_both_nodes
+@table(
+    "memory, swap, used, warnings",
+    {
+        "20 MB are left": (2048, 0, 996, []),
+        "19 MB are left": (2048, 0, 997, ["only 19 MB left"]),
+        "swap makes room": (2048, 50, 1015, []),
+        "swap is nearly used up too": (2048, 50, 1056, ["at least 40 MB", "only 10 MB left"]),
+        "the limit stays": (1024, 0, 1015, []),
+        "the limit is raised": (1023, 0, 1015, []),
+    },
+)
+def test_a_lowering_that_leaves_little_room_warns(cluster, node, memory, swap, used, warnings):
+    cluster.host.add(104, node=node, running=True, memory=memory, swap=swap)
+    set_cgroup(cluster.host, current=used * MIB, stat="file 0", swap_current=0)
+    data = warned([Mentions(text) for text in warnings])
+    assert_success(change(cluster, "memory"), "Memory set to 1024 MB for VM 104", data)
 
 
 @on_both_nodes
 @table(
     "memory, warnings",
     {
-        "below the usage": (512, [Mentions("swapping out about 42 MB")]),
-        "just above the usage": (554, [Mentions("swapping out about 1 MB")]),
+        "below the usage": (512, [Mentions("swapping out at least 42 MB")]),
+        "just above the usage": (554, [Mentions("swapping out at least 1 MB")]),
         "nothing more is swapped out": (555, []),
     },
 )
@@ -7024,8 +7045,9 @@ def test_pct_that_is_killed_on_another_node_is_unknown(cluster):
 
 def test_memory_in_use_is_checked_on_another_node(cluster):
     cluster.host.add(104, node="pve2", running=True, swap=0)
-    assert_error(change(cluster, "memory", memory=561), 409, "nothing_done")
-    assert_success(change(cluster, "memory", memory=562), "Memory set to 562 MB for VM 104")
+    assert_error(change(cluster, "memory", memory=566), 409, "nothing_done")
+    data = warned([Mentions("only 5 MB left")])
+    assert_success(change(cluster, "memory", memory=567), "Memory set to 567 MB for VM 104", data)
 
 
 @table(
