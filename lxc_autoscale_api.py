@@ -2603,9 +2603,9 @@ def show_status(vm_id: int) -> Success[ContainerStatus]:
       100. It is null for about 25 s after a start, and in the first report after pvestatd restarts.
       It stays below 100 if the node has fewer CPUs than `cpu`, or the container is pinned to fewer.
       One value can be wrong, even 0, when pvestatd or any container on the node starts or stops.
-    - After a rollback has shrunk the root disk, `disk_used` is null until the next report. On ext4,
-      a shrink of a few percent goes unnoticed. If a disk stays larger than its configured size,
-      every change of the configuration makes `disk_used` null until the next report.
+    - After a rollback has shrunk the root disk, `disk_used` is null until the next report. A shrink
+      of 1 %, or a few percent on ext4, goes unnoticed. If a disk stays over 1 % larger than its
+      configured size, every change of the configuration has the same effect as such a rollback.
     - `memory_used` excludes the page cache and tmpfs. `memory_shared` is tmpfs, which also counts
       towards the limit.
     - `pressure` is a moving average of the percentage of time in which a task stalled. Without CPU
@@ -3697,8 +3697,9 @@ def reported_usage(ct: Container, runs: bool | None, report: ContainerReport | N
         return Usage()
     # A rollback restores size= at once, while the last report still describes the grown disk.
     # A newer report counts, because a disk can also stay larger than size=.
+    # The tolerance of 1 % is for a full ZFS disk, which reports slightly more than size=.
     size = ct.conf.size("rootfs")
-    if size and size < (report.usage.disk_size or 0) and is_modified_since(ct, report.time):
+    if size and size * 1.01 < (report.usage.disk_size or 0) and is_modified_since(ct, report.time):
         return report.usage._replace(disk_used=None)
     return report.usage
 

@@ -6911,6 +6911,8 @@ def test_cpu_usage_is_true_or_null(cluster, node, report, node_share, percent, u
     {
         "rolled back": ("8G", 16 * GIB, 5, 8, None),
         "rolled back in the same second": ("8G", 16 * GIB, 0, 8, None),
+        "rolled back by just over 1 %": ("99G", 100 * GIB, 5, 99, None),
+        "a full ZFS disk reports a little more": ("3G", int(3.029 * GIB), 5, 3, 3),
         "it stays larger": ("8G", 16 * GIB, -1, 8, 3),
         "the clock was set back": ("8G", 16 * GIB, 86400, 8, 3),
         "grown": ("16G", 8 * GIB, 5, 16, 3),
