@@ -3001,12 +3001,13 @@ def parse_section(text: str) -> Section:
         elif re.fullmatch("net[0-9]+", key):
             networks[key] = parse_properties(value)
     limit = values.get("cpulimit", "").replace(",", ".")
+    number = r"\+?(\d{1,9}(\.\d*)?|\.\d+)([eE][+-]?\d\d?)?"  # see is_number in PVE::JSONSchema
     return Section(
         values=values,
         raw_lines=raw_lines,
         lock=values.get("lock"),
         cores=to_int(values.get("cores")) or None,
-        cpulimit=float(limit) if re.fullmatch(r"\d{1,9}(\.\d*)?", limit) else 0,
+        cpulimit=float(limit) if re.fullmatch(number, limit) else 0,
         memory=(to_int(values.get("memory")) or 512) * MIB,
         swap=(to_int(values.get("swap")) or 0) * MIB,
         tags=re.findall(r"[^,;\s]+", values.get("tags", "")),

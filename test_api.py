@@ -9102,6 +9102,12 @@ def test_a_section_is_parsed_into_settings_with_their_types():
             {"cores": "4"},
         ),
         "decimal comma": ("cpulimit: 0,5", "cpulimit", 0.5),
+        "no digit before the point": ("cpulimit: .5", "cpulimit", 0.5),
+        "no digit after the point": ("cpulimit: 2.", "cpulimit", 2),
+        "only a point": ("cpulimit: .", "cpulimit", 0),
+        "plus sign": ("cpulimit: +2", "cpulimit", 2),
+        "exponent": ("cpulimit: 5e-1", "cpulimit", 0.5),
+        "exponent that overflows": ("cpulimit: 1e999", "cpulimit", 0),
         "cpulimit 0": ("cpulimit: 0.0", "cpulimit", 0),
         "cpulimit that is not finite": ("cpulimit: inf", "cpulimit", 0),
         "repeated raw lines": (
