@@ -6107,8 +6107,14 @@ def check_endpoints() -> None:
             raise TypeError(f"{route.path} cannot take {aliases}, which ALIASES renames")
         if missing := route.parameters.keys() - PARAMETERS.keys():
             raise TypeError(f"PARAMETERS has no rule for {missing}")
-        returns = route.call.__annotations__.get("return")
-        if route.method in CHANGE_METHODS and returns not in ("None", "Cloned"):
+        if route.method not in CHANGE_METHODS:
+            continue
+        first_two = list(inspect.signature(route.call).parameters)[:2]
+        if first_two != ["change", "vm_id"] or not route.parameters.get("vm_id"):
+            raise TypeError(f"{route.path} must take `change` first, and then a required `vm_id`")
+        if not route.success:
+            raise TypeError(f"{route.path} is a change, so it needs a success message")
+        if route.call.__annotations__.get("return") not in ("None", "Cloned"):
             raise TypeError(f"{route.path} is a change, so its return type must be None or Cloned")
 
 

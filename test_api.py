@@ -772,6 +772,13 @@ def test_a_wrong_name_in_a_success_message_fails_at_registration(monkeypatch, pl
     assert list(module.ENDPOINTS) == ["/right"]
 
 
+def test_a_change_without_a_success_message_fails_at_import(tmp_path):
+    (tmp_path / "slip.py").write_text(MODULE.read_text().replace(', "Started VM {vm_id}"', ""))
+    result = run([sys.executable, "-IS", tmp_path / "slip.py", "--version"])
+    error = Mentions("TypeError: /power/start", "success message")
+    assert (result.returncode, result.stderr) == (1, error)
+
+
 def test_a_parameter_without_a_rule_fails_at_import(tmp_path):
     right = "def roll_back(change: Change, vm_id: int,"
     (tmp_path / "slip.py").write_text(MODULE.read_text().replace(right, f"{right} state: str,"))
@@ -790,12 +797,16 @@ def test_a_parameter_without_a_rule_fails_at_import(tmp_path):
         "Success with a type": ("/new", "(change, vm_id) -> Success[Cloned]", "return type"),
         "a Response": ("/new", "(change, vm_id) -> Annotated[Response, JSON]", "return type"),
         "no annotation": ("/new", "(change, vm_id)", "return type"),
+        "no change": ("/new", "(vm_id) -> None", "`change` first"),
+        "change comes second": ("/new", "(vm_id, change) -> None", "`change` first"),
+        "no vm_id": ("/new", "(change, cores) -> None", "required `vm_id`"),
+        "an optional vm_id": ("/new", "(change, vm_id=0) -> None", "required `vm_id`"),
         "no slip": ("/new", "(change, vm_id) -> None", None),
     },
 )
 def test_a_slip_in_a_new_endpoint_fails_at_import(tmp_path, path, signature, error):
     check = "\ncheck_endpoints()\n"
-    endpoint = f"@Endpoint('POST', '{path}')\ndef new{signature}: pass\n"
+    endpoint = f"@Endpoint('POST', '{path}', 'Done')\ndef new{signature}: pass\n"
     (tmp_path / "slip.py").write_text(MODULE.read_text().replace(check, endpoint + check))
     result = run([sys.executable, "-IS", tmp_path / "slip.py", "--version"])
     expected = (1, Mentions(f"TypeError: {path}", error)) if error else (0, "")
@@ -8681,7 +8692,7 @@ MAY_USE = {
     "os._exit", "os.close", "os.cpu_count", "os.environ", "os.environ.get", "os.listdir", "os.open",
     "os.path.dirname", "os.path.exists", "os.read", "os.stat", "os.statvfs", "os.sysconf",
     "os.umask", "shutil.disk_usage", "signal.SIGHUP", "signal.SIGINT", "signal.SIGTERM",
-    "signal.Signals", "signal.signal", "inspect.cleandoc",
+    "signal.Signals", "signal.signal", "inspect.cleandoc", "inspect.signature",
 }  # fmt: skip
 # Imports that cannot start a process or change a file, so all of their names may be used.
 HARMLESS_MODULES = {
