@@ -85,7 +85,7 @@ from typing import (
 )
 from urllib.parse import parse_qsl, unquote
 
-VERSION = "1.6.8"
+VERSION = "1.6.9"
 CONFIG_PATH = "/etc/lxc_autoscale_ml/lxc_autoscale_api.yaml"
 SAMPLE_KEY = "your-secret-api-key"
 
@@ -2611,8 +2611,9 @@ def show_status(vm_id: int) -> Success[ContainerStatus]:
     - `pressure` is a moving average of the percentage of time in which a task stalled. Without CPU
       pressure, more cores do not help. Pressure stays high for a while after a shortage.
     - `addresses` starts with the one at which others reach it, and is empty until there is one.
-    - `last_backup` is null if the last backup failed, and after a migration. A clone with the id
-      and name of a deleted container shows that container's backup.
+    - `last_backup` comes from this node's log, and is null if that backup failed or is running.
+      After a migration, it is null or old until the next backup. A clone with the id and name of a
+      deleted container shows that container's backup.
     - A container on another node has only what the list has, without `addresses` and `last_backup`.
       A start or stop by this daemon shows at once. The usage follows with the next report.
     """
@@ -4957,8 +4958,8 @@ A container may have 100 unfinished changes. A queued change is cancelled if its
 or half-closes, and gets 409 or 503 after 60 s; with respond-async, it may wait for an hour. Each
 API key has its own idempotency keys, which last as long as their changes are in /operations.
 Each resource pool has its own history, so its clients cannot push out others' idempotency keys.
-Idempotency keys are lost if their record is unreadable, in an upgrade from 1.4.0 or earlier, and in
-a downgrade to 1.5.0, so let clients finish their retries before you switch versions.
+Idempotency keys are lost if their record is unreadable, or if you upgrade this daemon from version
+1.4.0 or earlier, or downgrade it to 1.5.0. Let clients finish their retries before you do that.
 
 Clones, snapshots, rollbacks and deletions share three quarters of `proxmox.max_commands`. If that
 many hang, the next such change gets 503. Hanging commands delay a start, stop or scaling request by
