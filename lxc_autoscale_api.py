@@ -303,9 +303,9 @@ def set_memory(change: Change, vm_id: int, memory: int, swap: int | None = None)
     """Set a container's memory limit and optionally its swap, in MB.
 
     The kernel throttles a container at `memory.high`, which Proxmox sets below the limit by 1/128
-    or by 128 MB, whichever is less. Lowering a limit gets 409 unless the usage without caches stays
-    at least 5 MB below `memory.high` plus the available swap, because program code needs room too.
-    Less than 20 MB causes a warning. A raw line for a limit applies again at the next start.
+    or by 128 MB, whichever is less. The room for program code is `memory.high`, plus the available
+    swap, minus the usage without caches. Lowering a limit gets 409 if that room is below 5 MB, and
+    a warning if it is below 20 MB. A raw line for a limit applies again at the next start.
     """
     warnings = refuse_to_kill(change.ct, memory * MIB, None if swap is None else swap * MIB)
     node_memory = memory_of(change.node)
@@ -357,7 +357,7 @@ def refuse_to_kill(ct: Container, memory: int, swap: int | None) -> list[str]:
         limits = f"{memory // MIB} MB"
     elif room_mb < MIN_ROOM_MB:
         cause = f"VM {ct.vm_id} uses {used // MIB} MB of memory and {swapped_out // MIB} MB of swap"
-        cause += f", and needs at least {MIN_ROOM_MB} MB more for program code"
+        cause += f", and needs a reserve of {MIN_ROOM_MB} MB for program code"
         limits = f"{memory // MIB} MB of memory and {swap // MIB} MB of swap"
         if on_node < swap:
             available = f"only {on_node // MIB} MB of swap" if on_node else "no swap"
@@ -2604,8 +2604,8 @@ def show_status(vm_id: int) -> Success[ContainerStatus]:
       It stays below 100 if the node has fewer CPUs than `cpu`, or the container is pinned to fewer.
       One value can be wrong, even 0, when pvestatd or any container on the node starts or stops.
     - After a rollback has shrunk the root disk, `disk_used` is null until the next report. A shrink
-      of 1 %, or a few percent on ext4, goes unnoticed. If a disk stays over 1 % larger than its
-      configured size, every change of the configuration has the same effect as such a rollback.
+      of up to 1 %, or a few percent on ext4, goes unnoticed. If a disk stays over 1 % larger than
+      `size=`, every change of the configuration makes `disk_used` null until the next report.
     - `memory_used` excludes the page cache and tmpfs. `memory_shared` is tmpfs, which also counts
       towards the limit.
     - `pressure` is a moving average of the percentage of time in which a task stalled. Without CPU

@@ -990,7 +990,9 @@ def test_the_usage_must_leave_room_below_memory_high(api, memory, high):
     api.host.set_meminfo(MemTotal=65536)
     api.host.add(104, running=True, memory=65536, swap=0)
     set_cgroup(api.host, current=(high - 5) * MIB + 4096, stat="file 0", swap_current=0)
-    error = Mentions(f"with {memory} MB", "stall", f"only {high} MB", "memory.high", "5 MB more")
+    error = Mentions(
+        f"with {memory} MB", "stall", f"only {high} MB", "memory.high", "reserve of 5 MB"
+    )
     assert_error(change(api, "memory", memory=memory), 409, "nothing_done", error=error)
     set_cgroup(api.host, current=(high - 5) * MIB)
     response, data = change(api, "memory", memory=memory), warned([Mentions("only 5 MB left")])
