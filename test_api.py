@@ -8847,6 +8847,15 @@ def test_the_readmes_alerts_name_the_containers_that_are_in_trouble(tmp_path):
     assert result.returncode == 0, result.stdout + result.stderr
 
 
+def test_the_readmes_links_lead_to_its_headings():
+    readme = (HERE / "README.md").read_text()
+    headings = re.findall(r"(?m)^#+ (.*)", readme.lower())
+    anchors = {re.sub(r"[^\w -]", "", heading).replace(" ", "-") for heading in headings}
+    links = set(re.findall(r"\]\(#(.*?)\)", readme))
+    assert links
+    assert links - anchors == set()
+
+
 def test_the_readme_explains_each_field_of_the_status():
     rows = (HERE / "README.md").read_text().partition("| Field | Unit |")[2].partition("\n\n")[0]
     cells = " ".join(re.findall(r"(?m)^\| ([^|]*)", rows))
@@ -9959,13 +9968,13 @@ def test_the_readmes_examples_respond_as_printed(tmp_path):
             assert normalize_output(actual) == normalize_output(printed), command
 
 
-def run_readme_retry(api, directory, options=""):
+def run_readme_retry(api, directory, options="", change_id="scale-out-17"):
     """Run the README's command for a safe retry, and return what it prints."""
     blocks = re.findall(r"(?ms)^```sh\n(.*?)^```", (HERE / "README.md").read_text())
     (command,) = [block.strip() for block in blocks if "--retry" in block]
     command = command.replace("127.0.0.1:5001", f"127.0.0.1:{api.port}")
     link_commands(directory, ["curl"])
-    environment = {"KEY": KEY, "PATH": str(directory)}
+    environment = {"KEY": KEY, "CHANGE_ID": change_id, "PATH": str(directory)}
     return run(
         [shutil.which("sh"), "-c", f"{command} {options}"], env=environment, cwd=directory
     ).stdout
@@ -9998,15 +10007,46 @@ def test_the_readmes_retry_can_be_run_again_after_it_has_printed_000(start, tmp_
     assert old.host.changes() == ["pct clone 104 100 --hostname web-03", "pct start 100"]
 
 
-def run_readme_script(api, directory, rounds, each_round=":"):
+@needs("curl")
+def test_the_readmes_retry_sends_nothing_without_an_idempotency_key(api, tmp_path):
+    api.host.add(104)
+    assert run_readme_retry(api, tmp_path, change_id="") == ""
+    assert operations(api) == []
+
+
+def run_readme_script(api, directory, rounds, each_round=":", key=KEY, errors=()):
     """Run the README's autoscaler for so many rounds, and then its command to prune snapshots."""
     blocks = re.findall(r"(?ms)^```sh\n(.*?)^```", (HERE / "README.md").read_text())
     script = "".join(block for block in blocks if "$URL" in block)
     script = script.replace("127.0.0.1:5001", f"127.0.0.1:{api.port}")
     link_commands(directory, SHELL_COMMANDS)
     count = f"sleep() {{ round=$((round + 1)); {each_round}; [ $round -le {rounds} ]; }}\n"
-    result = run(["sh", "-c", count + script], env={"KEY": KEY, "PATH": str(directory)})
-    assert (result.returncode, result.stderr) == (0, "")
+    result = run(["sh", "-c", count + script], env={"KEY": key, "PATH": str(directory)})
+    assert (result.returncode, result.stderr.splitlines()) == (0, list(errors))
+    return result.stdout
+
+
+@needs("curl", "jq")
+@table("key, error", {"wrong key": ("0" * 32, "API key"), "wrong id": (KEY, "does not exist")})
+def test_the_readmes_autoscaler_and_pruning_both_print_an_error(api, tmp_path, key, error):
+    printed = run_readme_script(api, tmp_path, rounds=1, key=key, errors=[Mentions(error)] * 2)
+    assert printed == Mentions("Skipped")
+
+
+@needs("curl", "jq")
+@table(
+    "container, usage, printed",
+    {
+        "nothing to scale": (RUNNING, 0.5, ""),
+        "unknown usage": (RUNNING, "U", Mentions("Skipped")),
+        "stopped": ({}, 0, Mentions("Skipped")),
+        "no limit": ({**RUNNING, "cores": None}, 0.9, Mentions("Skipped")),
+    },
+)
+def test_the_readmes_autoscaler_says_when_it_skips(api, tmp_path, container, usage, printed):
+    api.host.add(104, **container)
+    api.host.report_container(104, cpus=2, cpu=usage)
+    assert run_readme_script(api, tmp_path, rounds=1) == printed
 
 
 @needs("curl", "jq")
