@@ -103,8 +103,8 @@ SPARE_COMMANDS = 16  # beyond proxmox.max_commands, if that many commands hang
 MAX_SSH = 4  # reads of another node's status at once: its sshd drops logins if there are many
 MAX_LOG_LINES = 20000  # log lines that wait to be written
 MIN_AVAILABLE = 4 << 20  # bytes below which a file system is full; an overflow leaves up to 1 MB
-MIN_ROOM_MB = 5  # that a lowered memory limit must leave for program code; with 2, Redis hung
-LOW_ROOM_MB = 20  # the same, below which the response has a warning
+MIN_ROOM_MB = 5  # a lowered memory limit must leave this for program code; Redis hung with 2 MB
+LOW_ROOM_MB = 20  # a lowered memory limit that leaves less room than this gets a warning
 
 FILE_SECONDS = 5  # for Proxmox's files to be read
 REPLACE_SECONDS = 0.2  # for a file that Proxmox replaces to be there again
@@ -310,7 +310,7 @@ def set_memory(change: Change, vm_id: int, memory: int, swap: int | None = None)
     warnings = refuse_to_kill(change.ct, memory * MIB, None if swap is None else swap * MIB)
     node_memory = memory_of(change.node)
     change.pct(SET_LIVE if change.ct.runs else SET, memory=memory, swap=swap)
-    change.warnings += warnings
+    change.warnings += warnings  # they apply only once pct has set the limits
     if node_memory and node_memory < memory * MIB:
         change.warn(f"VM {vm_id} now has more memory than its node ({node_memory // MIB} MB)")
     warn_of_raw_lines(change, "memory.max")
@@ -2611,7 +2611,7 @@ def show_status(vm_id: int) -> Success[ContainerStatus]:
     - `pressure` is a moving average of the percentage of time in which a task stalled. Without CPU
       pressure, more cores do not help. Pressure stays high for a while after a shortage.
     - `addresses` starts with the one at which others reach it, and is empty until there is one.
-    - `last_backup` comes from this node's log, and is null if that backup failed or is running.
+    - `last_backup` comes from this node's log, and is null if the last backup failed or is running.
       After a migration, it is null or old until the next backup. A clone with the id and name of a
       deleted container shows that container's backup.
     - A container on another node has only what the list has, without `addresses` and `last_backup`.

@@ -995,7 +995,8 @@ def test_the_usage_must_leave_room_below_memory_high(api, memory, high):
     )
     assert_error(change(api, "memory", memory=memory), 409, "nothing_done", error=error)
     set_cgroup(api.host, current=(high - 5) * MIB)
-    response, data = change(api, "memory", memory=memory), warned([Mentions("only 5 MB left")])
+    response = change(api, "memory", memory=memory)
+    data = warned([Mentions("only 5 MB left")])
     assert_success(response, f"Memory set to {memory} MB for VM 104", data)
 
 
