@@ -1067,6 +1067,14 @@ def test_free_swap_counts_only_if_the_node_swaps(api, swappiness, status):
     assert change(api, "memory", memory=500).status == status
 
 
+def test_free_swap_does_not_count_if_the_swappiness_is_unknown(api):
+    api.host.add(104, running=True)
+    (api.host.directory / "swappiness").unlink()
+    set_cgroup(api.host, swap_current=0)
+    error = Mentions("its node has no swap available")
+    assert_error(change(api, "memory", memory=500), 409, "nothing_done", error=error)
+
+
 def test_two_increases_with_the_same_current_size_grow_the_disk_once(api):
     api.host.add(104)
     requests = [api.background(change, api, "resize", current_size=8) for _ in range(2)]
