@@ -591,8 +591,9 @@ def clone(
     An id from `containers.allowed` or `new_vm_id` has to satisfy `next-id` in datacenter.cfg only
     if that has `enforce=1`. In that case, a `new_vm_id` that violates it gets 409.
 
-    Addresses in raw `lxc.net` lines count as static, and `ip` does not replace them. The clone of a
-    running container does not get the text of the Notes field in Proxmox's web interface.
+    Addresses in raw `lxc.net` lines count as static, and `ip` does not replace them. Nor does it
+    replace an address that the guest sets itself. The clone of a running container does not get
+    the text of the Notes field in Proxmox's web interface.
     """
     source = change.ct
     refuse_id_or_pool(new_vm_id, pool)
@@ -825,6 +826,10 @@ def warn_of_inherited_settings(change: Change, clone_id: int, ip: str) -> None:
     conf = change.ct.conf
     if conf.flag("protection"):
         change.warn(f"VM {clone_id} is protected like its source, so it cannot be deleted")
+    if may_set_own_address(conf):
+        cause = "with ostype unmanaged or ip=manual, the guest configures its own network"
+        way_out = f"unless it uses DHCP, edit its files while it is stopped (pct mount {clone_id})"
+        change.warn(f"VM {clone_id} may have its source's address: {cause}; {way_out}")
     # pct refuses to clone a bind mount in mp0, mp1, …, but copies one in a raw line.
     for key, value in conf.raw_lines:
         source = re.match(r"/(?!(dev|proc|sys)[/\s])\S*", value)
@@ -834,6 +839,14 @@ def warn_of_inherited_settings(change: Change, clone_id: int, ip: str) -> None:
         rules = read_pve(f"firewall/{clone_id}.fw", may_wait=False) if ip == "dhcp" else ""
         if re.search(r"(?im)^[ \t]*\[ipset +ipfilter-net0\]", rules):
             change.warn(f"VM {clone_id} has its source's ipfilter-net0, which blocks a new address")
+
+
+def may_set_own_address(conf: Section) -> bool:
+    """Proxmox writes no network files for an unmanaged guest, but sets a host-managed address."""
+    if conf.networks.get("net0", {}).get("ip") == "manual":
+        return True
+    flags = (options.get("host-managed", "").lower() for options in conf.networks.values())
+    return conf.values.get("ostype") == "unmanaged" and not all(map(BOOLEANS.get, flags))
 
 
 def set_address(change: Change, vm_id: int, ip: str, gateway: str) -> None:

@@ -1733,6 +1733,35 @@ def test_an_inherited_gateway_outside_the_clones_subnet_is_a_warning(
     assert inherited in api.host.config(105)["net0"].split(",")
 
 
+OWN_ADDRESS = Mentions("VM 105 may have its source's address", "pct mount 105")
+
+
+@table(
+    "ostype, networks, warnings",
+    {
+        "unmanaged": ("unmanaged", ["ip=dhcp"], [OWN_ADDRESS]),
+        "host-managed": ("unmanaged", ["host-managed=1", "host-managed=On"], []),
+        "host-managed is off": ("unmanaged", ["host-managed=0"], [OWN_ADDRESS]),
+        "only one is host-managed": ("unmanaged", ["host-managed=1", "ip=dhcp"], [OWN_ADDRESS]),
+        "no interface": ("unmanaged", [], []),
+        "manual": ("debian", ["ip=manual"], [OWN_ADDRESS]),
+        "manual and host-managed": ("unmanaged", ["host-managed=1,ip=manual"], [OWN_ADDRESS]),
+        "manual elsewhere": ("debian", ["ip=dhcp,ip6=manual", "ip=manual"], []),
+    },
+)
+def test_a_clone_that_may_set_its_own_address_warns(api, ostype, networks, warnings):
+    settings = {f"net{i}": f"name=eth{i},{options}" for i, options in enumerate(networks)}
+    api.host.add(104, ostype=ostype, **{"net0": None, **settings})
+    assert_success(change(api, "clone", start=False), CLONED, warned(warnings, STOPPED_CLONE))
+
+
+def test_an_unmanaged_clone_is_started_and_warns_although_it_got_an_address(api):
+    api.host.add(104, running=True, ostype="unmanaged", net0="name=eth0,ip=192.0.2.13/24")
+    response = change(api, "clone", ip="192.0.2.14/24", gateway="192.0.2.1")
+    assert_success(response, CLONED, {"vm_id": 105, "started": True, "warnings": [OWN_ADDRESS]})
+    assert api.host.is_running(105)
+
+
 @table(
     "entries, shared",
     {
