@@ -803,14 +803,7 @@ def snapshot_if_running(change: Change) -> Iterator[str | None]:
         yield None
         return
     name = TEMPORARY_SNAPSHOT + os.urandom(4).hex()
-    try:
-        created = change.pct(SNAPSHOT, name)
-    except ApiError as error:
-        if "snapshot feature is not available" in error.message:
-            why = f"VM {change.vm_id} is running, so its clone needs a temporary snapshot"
-            way_out = "a stopped source needs none, but one with a bind mount cannot be cloned"
-            error.message += f": {why}; {way_out}"
-        raise
+    created = change.pct(SNAPSHOT, name)
     try:
         yield name
     finally:
@@ -2225,6 +2218,11 @@ def explain(step: Step) -> ApiError:
     if re.search(r"zfs error: \S+$", message):
         message = next((line for line in step.out if line.startswith("cannot ")), message)
     status = next((status for status, pattern in STATUSES if re.search(pattern, message)), 500)
+    if "snapshot feature is not available" in message:  # pct does not say why
+        message += (
+            ": usually the container has a bind mount, which also rules out clones, or its storage"
+            " does not support snapshots, so that only a stopped source can be cloned"
+        )
     return ApiError(status, message, step.printed)
 
 

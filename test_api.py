@@ -1803,15 +1803,16 @@ def test_an_impossible_clone_is_refused_before_any_command(api, source, paramete
     {
         "no snapshots": (
             "snapshot feature is not available",
-            Mentions("not available", "VM 104 is running", "stopped source", "bind mount"),
+            Mentions("not available", "bind mount", "storage", "stopped source"),
         ),
         "another reason": ("CT is locked (backup)", "CT is locked (backup)"),
     },
 )
-def test_a_clone_says_why_it_needs_a_snapshot_that_is_not_possible(api, stderr, error):
+@pytest.mark.parametrize("kind", ["snapshot", "clone"])
+def test_an_impossible_snapshot_names_the_usual_causes(api, kind, stderr, error):
     api.host.add(104, running=True)
     api.host.inject("snapshot", 104, stderr=stderr + "\n")
-    assert_error(change(api, "clone"), 409, "nothing_done", error=error, details=stderr)
+    assert_error(change(api, kind), 409, "nothing_done", error=error, details=stderr)
     assert not api.host.exists(105)
 
 
@@ -4325,7 +4326,6 @@ def test_an_empty_item_among_the_trusted_proxies_is_ignored(start):
         ("resize", 255, "storage 'nas' is not online", 503),
         ("resize", 0, "cfs-lock 'storage-ceph' error: got lock request timeout", 503),
         ("snapshot", 255, "snapshot name 'new' already used", 409),
-        ("snapshot", 255, "snapshot feature is not available", 409),
         ("snapshot", 255, "zfs error: cannot create snapshot 'rpool/x@a1': out of space", 409),
         ("snapshot", 255, "you can't take a snapshot if it's a template", 409),
         ("snapshot", 255, "unable to use snapshot name 'current' (reserved name)", 400),
