@@ -403,6 +403,11 @@ def grow_disk(
         new_size = f"{wanted // 1024}K" if wanted % GIB else f"{wanted // GIB}G"
     verify = partial(verify_resize, change, disk, wanted)
     change.run(RESIZE, vm_id, [str(vm_id), disk, new_size], verify)
+    # A start looks up the real size of a pending mount point, but not that of a pending rootfs.
+    pending = differences(change.ct.conf, change.ct.conf_after_restart())
+    if disk == "rootfs" and disk in pending:
+        cause = f"A pending change of rootfs restores the old size= at the next start of VM {vm_id}"
+        change.warn(f"{cause}; after that start, run: pct rescan --vmid {vm_id}")
     with suppress(ApiError):  # the disk has grown, so a failed check is no error
         storage = storages().get(change.ct.conf.disks[disk].storage or "")
         if storage and storage.kind != "lvm":  # thick LVM has reserved the new size

@@ -1085,6 +1085,22 @@ def test_two_increases_with_the_same_current_size_grow_the_disk_once(api):
     assert api.host.config(104)["rootfs"] == "local-lvm:vm-104-disk-0,size=13G"
 
 
+@table(
+    "disk, pending, warnings",
+    {
+        "the root disk": ("rootfs", "rootfs", [Mentions("next start", "pct rescan --vmid 104")]),
+        "a mount point gets its real size": ("mp0", "mp0", []),
+        "another disk grows": ("mp0", "rootfs", []),
+        "another disk is pending": ("rootfs", "mp0", []),
+    },
+)
+def test_a_growth_warns_if_a_pending_change_restores_the_old_size(api, disk, pending, warnings):
+    api.host.add(104, running=True, mp0="local-lvm:vm-104-disk-1,mp=/srv,size=8G")
+    line = f"{pending}: {api.host.config(104)[pending]},mountoptions=discard"
+    api.host.append_to_config(104, "", "[pve:pending]", line)
+    assert_success(change(api, "resize", disk=disk), GROWN, warned(warnings))
+
+
 @pytest.mark.parametrize("rootfs", ["tank:subvol-1,size=0T", "tank:subvol-1"])
 def test_a_disk_without_a_size_is_not_grown(api, rootfs):
     api.host.add(104, rootfs=rootfs)
