@@ -304,10 +304,11 @@ def set_memory(change: Change, vm_id: int, memory: int, swap: int | None = None)
 
     The kernel throttles a container at `memory.high`, which Proxmox sets below the limit by 1/128
     or by 128 MB, whichever is less. The room for program code is `memory.high`, plus the available
-    swap, minus the usage without caches. Lowering a limit gets 409 if that room is below 5 MB, and
-    a warning if it is below 20 MB. A raw line for a limit applies again at the next start.
+    swap, minus the usage without caches. It is at most `memory.high` minus the locked pages.
+    Lowering a limit gets 409 if that room is below 5 MB, and a warning that the container may hang
+    if it is below 20 MB. A raw line for a limit applies again at the next start.
     """
-    warnings = refuse_to_kill(change.ct, memory * MIB, None if swap is None else swap * MIB)
+    warnings = check_memory_limits(change.ct, memory * MIB, None if swap is None else swap * MIB)
     node_memory = memory_of(change.node)
     change.pct(SET_LIVE if change.ct.runs else SET, memory=memory, swap=swap)
     change.warnings += warnings  # they apply only once pct has set the limits
@@ -326,7 +327,7 @@ def warn_of_raw_lines(change: Change, name: str) -> None:
             change.warn(f"VM {change.vm_id} has a raw line that overrides this: {key}: {value}")
 
 
-def refuse_to_kill(ct: Container, memory: int, swap: int | None) -> list[str]:
+def check_memory_limits(ct: Container, memory: int, swap: int | None) -> list[str]:
     """Refuse limits that would stall or kill processes, and return warnings if they are tight."""
     if not ct.runs:
         return []
@@ -351,27 +352,27 @@ def refuse_to_kill(ct: Container, memory: int, swap: int | None) -> list[str]:
     swap = int(min(ct.conf.swap, swap_limit)) if swap is None else swap
     # Processes stall above memory.high (calculate_memory_constraints in PVE::LXC::Config).
     high = memory - min(memory // 128, 128 * MIB)
-    room_mb = (high + min(swap, on_node) - used - swapped_out) // MIB
-    if sizes["unevictable"] > high:
-        cause = f"VM {ct.vm_id} has locked {sizes['unevictable'] // MIB} MB in memory"
-        limits = f"{memory // MIB} MB"
-    elif room_mb < MIN_ROOM_MB:
+    locked = sizes["unevictable"]  # swap makes no room for these pages
+    room_mb = min(high + min(swap, on_node) - used - swapped_out, high - locked) // MIB
+    if room_mb < MIN_ROOM_MB:
         cause = f"VM {ct.vm_id} uses {used // MIB} MB of memory and {swapped_out // MIB} MB of swap"
+        if locked >= MIB:
+            cause += f", has locked {locked // MIB} MB that cannot be swapped out"
         cause += f", and needs a reserve of {MIN_ROOM_MB} MB for program code"
         limits = f"{memory // MIB} MB of memory and {swap // MIB} MB of swap"
         if on_node < swap:
             available = f"only {on_node // MIB} MB of swap" if on_node else "no swap"
             limits += f" (but its node has {available} available)"
-    else:
-        risks = []
-        if used > high:
-            risks.append(f"fits only by swapping out at least {math.ceil((used - high) / MIB)} MB")
-        if room_mb < LOW_ROOM_MB:
-            risks.append(f"has only {room_mb} MB left for program code and cached files")
-        return [f"VM {ct.vm_id} {risk}, which may slow it down" for risk in risks]
-    harm = "the kernel would stall or kill its processes"
-    usable = f"only {high // MIB} MB of that memory are usable, up to memory.high"
-    raise ApiError(409, f"{cause}; with {limits}, {harm} ({usable})")
+        harm = "the kernel would stall or kill its processes"
+        usable = f"only {high // MIB} MB of that memory are usable, up to memory.high"
+        raise ApiError(409, f"{cause}; with {limits}, {harm} ({usable})")
+    risks = []
+    if used > high:
+        excess_mb = math.ceil((used - high) / MIB)
+        risks.append(f"fits only by swapping out at least {excess_mb} MB, which may slow it down")
+    if room_mb < LOW_ROOM_MB:
+        risks.append(f"has only {room_mb} MB left for program code and cached files, and may hang")
+    return [f"VM {ct.vm_id} {risk}" for risk in risks]
 
 
 @Endpoint(

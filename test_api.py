@@ -996,7 +996,7 @@ def test_the_usage_must_leave_room_below_memory_high(api, memory, high):
     assert_error(change(api, "memory", memory=memory), 409, "nothing_done", error=error)
     set_cgroup(api.host, current=(high - 5) * MIB)
     response = change(api, "memory", memory=memory)
-    data = warned([Mentions("only 5 MB left")])
+    data = warned([Mentions("only 5 MB left", "may hang")])
     assert_success(response, f"Memory set to {memory} MB for VM 104", data)
 
 
@@ -1055,9 +1055,20 @@ def test_locked_pages_are_neither_dropped_nor_swapped(api):
     stat = f"file {500 * MIB}\nactive_file {20 * MIB}\nunevictable {480 * MIB}"
     set_cgroup(api.host, stat=stat, swap_current=0)
     error = Mentions("locked 480 MB")
-    assert_error(change(api, "memory", memory=483), 409, "nothing_done", error=error)
+    assert_error(change(api, "memory", memory=488), 409, "nothing_done", error=error)
     assert_error(change(api, "memory", memory=584, swap=0), 409, "nothing_done")
-    assert change(api, "memory", memory=484).status == 200
+    assert change(api, "memory", memory=489).status == 200
+
+
+# The new limit is 1,024 MB, so memory.high is 1,016 MB.
+@table(
+    "locked, warnings",
+    {"20 MB are left": (996, []), "19 MB are left": (997, [Mentions("19 MB left", "may hang")])},
+)
+def test_locked_pages_that_leave_little_room_warn_despite_free_swap(api, locked, warnings):
+    api.host.add(104, running=True)
+    set_cgroup(api.host, current=locked * MIB, stat=f"unevictable {locked * MIB}", swap_current=0)
+    assert_success(change(api, "memory"), "Memory set to 1024 MB for VM 104", warned(warnings))
 
 
 @table("swappiness, status", {"0": (0, 409), "1": (1, 200)})
@@ -4994,7 +5005,7 @@ def test_commands_run_with_a_python_that_lacks_memfd_create(start):
 
 
 def test_an_exception_in_a_change_is_an_internal_error_and_frees_the_container(start):
-    api = start(broken={"refuse_to_kill": "raise"})
+    api = start(broken={"check_memory_limits": "raise"})
     api.host.add(104)
     assert_error(change(api, "memory"), 500, "unknown")
     api.wait_for_log("ZeroDivisionError: injected by a test", "error_log")
@@ -7115,7 +7126,7 @@ def test_pct_that_is_killed_on_another_node_is_unknown(cluster):
 def test_memory_in_use_is_checked_on_another_node(cluster):
     cluster.host.add(104, node="pve2", running=True, swap=0)
     assert_error(change(cluster, "memory", memory=566), 409, "nothing_done")
-    data = warned([Mentions("only 5 MB left")])
+    data = warned([Mentions("only 5 MB left", "may hang")])
     assert_success(change(cluster, "memory", memory=567), "Memory set to 567 MB for VM 104", data)
 
 
