@@ -9943,6 +9943,16 @@ def demo(tmp_path):
         yield running
 
 
+@pytest.mark.parametrize("command, option", [("set", "coers"), ("start", "cores")])
+def test_the_simulated_pct_refuses_an_unknown_option(tmp_path, command, option):
+    host = Host(tmp_path)
+    host.add(104)
+    before = host.config(104)
+    result = run([tmp_path / "bin/pct", command, "104", f"--{option}", "3"])
+    assert (result.returncode, result.stderr) == (255, Mentions(f"Unknown option: {option}\n400 "))
+    assert (host.config(104), host.is_running(104)) == (before, False)
+
+
 def test_the_demo_prints_help():
     result = run([*DEMO_COMMAND, "--help"])
     assert (result.returncode, result.stdout, result.stderr) == (

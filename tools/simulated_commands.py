@@ -625,6 +625,16 @@ PCT_COMMANDS = {
     "shutdown": pct_shutdown,
     "reboot": pct_reboot,
 }
+# The simulated options. Before you add one, check that the real pct has it.
+PCT_OPTIONS = {
+    "set": ["cores", "memory", "swap", "net0"],
+    "snapshot": ["description"],
+    "rollback": ["start"],
+    "clone": ["hostname", "storage", "full", "pool", "snapname"],
+    "destroy": ["force"],
+    "shutdown": ["timeout", "forceStop"],
+    "reboot": ["timeout"],
+}
 
 
 def parse_arguments(arguments):
@@ -651,6 +661,10 @@ def pct(arguments):
         raise CommandError("Unable to load access control list: Connection refused")
     if command not in PCT_COMMANDS:
         raise CommandError(f"ERROR: unknown command 'pct {command}'")
+    for name in options:
+        if name not in PCT_OPTIONS.get(command, []):
+            usage = f"pct {command} <vmid> [OPTIONS]"
+            raise CommandError(f"Unknown option: {name}\n400 unable to parse option\n{usage}")
     if not fault:
         PCT_COMMANDS[command](options, *positional)
         return 0
