@@ -10089,10 +10089,14 @@ def test_the_readmes_retry_sends_nothing_without_an_idempotency_key(api, tmp_pat
     assert operations(api) == []
 
 
-def run_readme_script(api, directory, rounds, each_round=":", key=KEY, errors=()):
-    """Run the README's autoscaler for so many rounds, and then its command to prune snapshots."""
+def run_readme_script(
+    api, directory, rounds, each_round=":", key=KEY, errors=(), path="/scale/cores"
+):
+    """Run the README's loop for a path for so many rounds, and then its command for pruning."""
     blocks = re.findall(r"(?ms)^```sh\n(.*?)^```", (HERE / "README.md").read_text())
-    script = "".join(block for block in blocks if "$URL" in block)
+    first, *_, pruning = [block for block in blocks if "$URL" in block]
+    (loop,) = [block for block in blocks if f"$URL{path}" in block]
+    script = first.partition("\n\n")[0] + "\n" + loop + pruning  # URL and api come first
     script = script.replace("127.0.0.1:5001", f"127.0.0.1:{api.port}")
     link_commands(directory, SHELL_COMMANDS)
     count = f"sleep() {{ round=$((round + 1)); {each_round}; [ $round -le {rounds} ]; }}\n"
@@ -10103,8 +10107,10 @@ def run_readme_script(api, directory, rounds, each_round=":", key=KEY, errors=()
 
 @needs("curl", "jq")
 @table("key, error", {"wrong key": ("0" * 32, "API key"), "wrong id": (KEY, "does not exist")})
-def test_the_readmes_autoscaler_and_pruning_both_print_an_error(api, tmp_path, key, error):
-    printed = run_readme_script(api, tmp_path, rounds=1, key=key, errors=[Mentions(error)] * 2)
+@pytest.mark.parametrize("path", ["/scale/cores", "/scale/ram", "/scale/storage/increase"])
+def test_the_readmes_autoscaler_and_pruning_both_print_an_error(api, tmp_path, path, key, error):
+    errors = [Mentions(error)] * 2
+    printed = run_readme_script(api, tmp_path, rounds=1, key=key, errors=errors, path=path)
     assert printed == Mentions("Skipped")
 
 
@@ -10164,6 +10170,64 @@ def test_the_readmes_autoscaler_scales_down_after_two_low_readings(api, tmp_path
         shutil.copy(reports, f"{reports}.{number}")
     run_readme_script(api, tmp_path, len(readings), f"cat '{reports}'.$round >'{reports}'")
     assert api.host.changes() == [f"pct set 104 --cores {count}" for count in cores]
+
+
+@needs("curl", "jq")
+@table(
+    "memory, used, uptime, limits",
+    {
+        "busy": (2048, 1639, 600, [2560]),
+        "not quite busy": (2048, 1638, 600, []),
+        "busy just after a start": (2048, 1800, 20, [2560]),
+        "whole megabytes": (2049, 1800, 600, [2561]),
+        "up to the maximum": (4000, 3800, 600, [4096]),
+        "busy at the maximum": (4096, 3800, 600, []),
+        "busy above the maximum": (4608, 3800, 600, []),
+        "idle": (4096, 1638, 300, [3072]),
+        "not quite idle": (4096, 1639, 600, []),
+        "idle just after a start": (4096, 300, 299, []),
+        "down to the minimum": (2560, 300, 600, [2048]),
+        "idle at the minimum": (2048, 300, 600, []),
+        "idle below the minimum": (1024, 300, 600, []),
+    },
+)
+def test_the_readmes_memory_loop_adds_headroom(api, tmp_path, memory, used, uptime, limits):
+    api.host.add(104, running=True, memory=memory)
+    api.host.report_container(104, uptime=uptime)
+    shared = f"anon {(used - 150) * MIB}\nfile {100 * MIB}\nshmem {100 * MIB}"
+    set_cgroup(api.host, current=(used - 50) * MIB, stat=shared, swap_current=50 * MIB)
+    printed = run_readme_script(api, tmp_path, rounds=1, path="/scale/ram")
+    assert api.host.changes() == [f"pct set 104 --memory {limit}" for limit in limits]
+    assert printed.splitlines() == [Mentions(f"Memory set to {limit} MB") for limit in limits]
+
+
+@needs("curl", "jq")
+@table(
+    "size, used, sizes",
+    {
+        "full enough": ("10G", 8, ["12G"]),
+        "not full enough": ("10G", 7.9, []),
+        "up to the maximum": ("29G", 28, ["31G", "32G"]),
+        "a fraction is left": ("31232M", 28, ["33030144K"]),
+        "above the maximum": ("40G", 36, []),
+    },
+)
+def test_the_readmes_disk_loop_grows_up_to_its_maximum(api, tmp_path, size, used, sizes):
+    api.host.add(104, running=True, rootfs=f"local-lvm:vm-104-disk-0,size={size}")
+    api.host.report_container(104, maxdisk=int((used + 1) * GIB), disk=int(used * GIB))
+    printed = run_readme_script(api, tmp_path, rounds=3, path="/scale/storage/increase")
+    assert api.host.changes() == [f"pct resize 104 rootfs {each}" for each in sizes]
+    assert printed.splitlines() == [Mentions("Storage increased")] * len(sizes)
+
+
+@needs("curl", "jq")
+@pytest.mark.parametrize("path", ["/scale/ram", "/scale/storage/increase"])
+@table("container", {"stopped": {}, "figures are missing": {**RUNNING, "node": "pve2"}})
+def test_the_readmes_memory_and_disk_loops_say_when_they_skip(cluster, tmp_path, path, container):
+    cluster.host.add(104, memory=4096, **container)
+    cluster.host.report_container(104, mem=100 * MIB)
+    assert run_readme_script(cluster, tmp_path, rounds=1, path=path) == Mentions("Skipped")
+    assert cluster.host.changes() == []
 
 
 @needs("curl", "jq")

@@ -86,7 +86,7 @@ def simulate_load(host, seconds):
         phase = time.time() / LOAD_PERIOD_SECONDS * math.tau + len(config["tags"])
         demand = 1 + 0.8 * math.sin(phase)
         load = demand / sum(int(other["cores"]) for other in group)
-        memory_demand = int(300 + 600 * demand / len(group)) * MIB
+        memory_demand = int(300 + 800 * demand / len(group)) * MIB
         with contextlib.suppress(FileNotFoundError):  # the container has just been stopped
             update_usage(host, vm_id, config, seconds, load, memory_demand)
         busy_cores += min(1, load) * int(config["cores"])
@@ -122,7 +122,7 @@ def update_usage(host, vm_id, config, seconds, load, memory_demand):
         maxmem=memory,
         mem=memory_used,
         maxdisk=8 * GIB,
-        disk=2 * GIB + cpu_usec * 10 % GIB,
+        disk=6600 * MIB + cpu_usec * 10 % (300 * MIB),  # full enough for the README's loop
         netin=cpu_usec // 10,
         netout=cpu_usec * 2,
         diskread=disk_read,
