@@ -8864,6 +8864,8 @@ TROUBLES = {
     "healthy": ({}, None),
     "spare": ({"up": "0+0", "onboot": "0+0"}, None),
     "down": ({"up": "0+0"}, "LxcContainerDown"),
+    "saving": ({"up": "0+0", 'locked{lock="backup"}': "_x360 1+0"}, None),  # for the last hour
+    "stuck": ({"up": "0+0", 'locked{lock="rollback"}': "_x360 1+0"}, "LxcContainerDown"),
     "busy": ({"cpu_seconds_total": "0+28"}, "LxcContainerAtCpuLimit"),
     "old": ({"oldest_snapshot_timestamp_seconds": f"-{31 * 86400}+0"}, "LxcSnapshotForgotten"),
     "full": ({'mountpoint_available_bytes{disk="mp0"}': "14+0"}, "LxcMountPointFull"),
