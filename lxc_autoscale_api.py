@@ -827,7 +827,8 @@ def warn_of_inherited_settings(change: Change, clone_id: int, ip: str) -> None:
         change.warn(f"VM {clone_id} is protected like its source, so it cannot be deleted")
     if may_set_own_address(conf):
         cause = "with ostype unmanaged or ip=manual, the guest configures its own network"
-        way_out = f"unless it uses DHCP, edit its files while it is stopped (pct mount {clone_id})"
+        edit = f"edit its files between pct mount {clone_id} and pct unmount {clone_id}"
+        way_out = f"unless it uses DHCP, make sure that it is stopped, and {edit}"
         change.warn(f"VM {clone_id} may have its source's address: {cause}; {way_out}")
     # pct refuses to clone a bind mount in mp0, mp1, …, but copies one in a raw line.
     for key, value in conf.raw_lines:

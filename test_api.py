@@ -1760,7 +1760,7 @@ def test_an_inherited_gateway_outside_the_clones_subnet_is_a_warning(
     assert inherited in api.host.config(105)["net0"].split(",")
 
 
-OWN_ADDRESS = Mentions("VM 105 may have its source's address", "pct mount 105")
+OWN_ADDRESS = Mentions("VM 105 may have its source's address", "pct mount 105", "pct unmount 105")
 
 
 @table(
@@ -8910,6 +8910,21 @@ def test_the_readmes_alerts_name_the_containers_that_are_in_trouble(tmp_path):
     checks = [{"expr": query, "eval_time": "7h", "exp_samples": firing}]
     test = {"interval": "1m", "input_series": series, "promql_expr_test": checks}
     (tmp_path / "test.yml").write_text(json.dumps({"rule_files": ["rules.yml"], "tests": [test]}))
+    result = run(["promtool", "test", "rules", "test.yml"], cwd=tmp_path)
+    assert result.returncode == 0, result.stdout + result.stderr
+
+
+@needs("promtool")
+def test_the_readmes_filter_for_one_tag_keeps_the_name(tmp_path):
+    (suffix,) = re.findall(r"`(and on .*?)`", (HERE / "README.md").read_text())
+    info, tag_info = "lxc_autoscale_container_info", "lxc_autoscale_container_tag_info"
+    names = [f'{info}{{container_id="104",name="a"}}', f'{info}{{container_id="106",name="b"}}']
+    names += [f'{tag_info}{{container_id="104",tag="web"}}']
+    names += [f'{tag_info}{{container_id="106",tag="db"}}']
+    check = {"expr": f"({info}) {suffix}", "exp_samples": [{"labels": names[0], "value": 1}]}
+    series = [{"series": name, "values": "1"} for name in names]
+    test = {"interval": "1m", "input_series": series, "promql_expr_test": [check]}
+    (tmp_path / "test.yml").write_text(json.dumps({"tests": [test]}))
     result = run(["promtool", "test", "rules", "test.yml"], cwd=tmp_path)
     assert result.returncode == 0, result.stdout + result.stderr
 
