@@ -352,7 +352,7 @@ def check_memory_limits(ct: Container, memory: int, swap: int | None) -> list[st
     swap = int(min(ct.conf.swap, swap_limit)) if swap is None else swap
     # Processes stall above memory.high (calculate_memory_constraints in PVE::LXC::Config).
     high = memory - min(memory // 128, 128 * MIB)
-    locked = sizes["unevictable"]  # swap makes no room for these pages
+    locked = sizes["unevictable"]  # these pages cannot be swapped out
     room_mb = min(high + min(swap, on_node) - used - swapped_out, high - locked) // MIB
     if room_mb < MIN_ROOM_MB:
         cause = f"VM {ct.vm_id} uses {used // MIB} MB of memory and {swapped_out // MIB} MB of swap"
@@ -842,11 +842,12 @@ def warn_of_inherited_settings(change: Change, clone_id: int, ip: str) -> None:
 
 
 def may_set_own_address(conf: Section) -> bool:
-    """Proxmox writes no network files for an unmanaged guest, but sets a host-managed address."""
-    if conf.networks.get("net0", {}).get("ip") == "manual":
-        return True
-    flags = (options.get("host-managed", "").lower() for options in conf.networks.values())
-    return conf.values.get("ostype") == "unmanaged" and not all(map(BOOLEANS.get, flags))
+    """Return whether Proxmox leaves the address of an interface to the guest."""
+    if conf.values.get("ostype") == "unmanaged":  # Proxmox writes no network files for it
+        for options in conf.networks.values():
+            if not BOOLEANS.get(options.get("host-managed", "").lower()):
+                return True
+    return conf.networks.get("net0", {}).get("ip") == "manual"
 
 
 def set_address(change: Change, vm_id: int, ip: str, gateway: str) -> None:

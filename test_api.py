@@ -10211,8 +10211,8 @@ def test_the_readmes_autoscaler_scales_down_after_two_low_readings(api, tmp_path
 def test_the_readmes_memory_loop_adds_headroom(api, tmp_path, memory, used, uptime, limits):
     api.host.add(104, running=True, memory=memory)
     api.host.report_container(104, uptime=uptime)
-    shared = f"anon {(used - 150) * MIB}\nfile {100 * MIB}\nshmem {100 * MIB}"
-    set_cgroup(api.host, current=(used - 50) * MIB, stat=shared, swap_current=50 * MIB)
+    stat = f"anon {(used - 150) * MIB}\nfile {100 * MIB}\nshmem {100 * MIB}"
+    set_cgroup(api.host, current=(used - 50) * MIB, stat=stat, swap_current=50 * MIB)
     printed = run_readme_script(api, tmp_path, rounds=1, path="/scale/ram")
     assert api.host.changes() == [f"pct set 104 --memory {limit}" for limit in limits]
     assert printed.splitlines() == [Mentions(f"Memory set to {limit} MB") for limit in limits]
