@@ -825,10 +825,10 @@ def warn_of_inherited_settings(change: Change, clone_id: int, ip: str) -> None:
     conf = change.ct.conf
     if conf.flag("protection"):
         change.warn(f"VM {clone_id} is protected like its source, so it cannot be deleted")
-    if may_set_own_address(conf):
-        cause = "with ostype unmanaged or ip=manual, the guest configures its own network"
+    if reason := why_guest_may_set_address(conf, ip):
+        cause = f"the source has {reason}, so an address may be set inside the guest"
         edit = f"edit its files between pct mount {clone_id} and pct unmount {clone_id}"
-        way_out = f"unless it uses DHCP, make sure that it is stopped, and {edit}"
+        way_out = f"unless the source uses DHCP, make sure that the clone is stopped, and {edit}"
         change.warn(f"VM {clone_id} may have its source's address: {cause}; {way_out}")
     # pct refuses to clone a bind mount in mp0, mp1, …, but copies one in a raw line.
     for key, value in conf.raw_lines:
@@ -841,13 +841,20 @@ def warn_of_inherited_settings(change: Change, clone_id: int, ip: str) -> None:
             change.warn(f"VM {clone_id} has its source's ipfilter-net0, which blocks a new address")
 
 
-def may_set_own_address(conf: Section) -> bool:
-    """Return whether Proxmox leaves the address of an interface to the guest."""
+def why_guest_may_set_address(conf: Section, clone_ip: str) -> str | None:
+    """Return the setting of a clone's source that leaves an address to the guest, if any."""
     if conf.values.get("ostype") == "unmanaged":  # Proxmox writes no network files for it
         for options in conf.networks.values():
             if not BOOLEANS.get(options.get("host-managed", "").lower()):
-                return True
-    return conf.networks.get("net0", {}).get("ip") == "manual"
+                return "ostype unmanaged"
+    net0 = conf.networks.get("net0", {})
+    if net0.get("ip") == "manual":
+        return "ip=manual in net0"
+    if conf.flag("template") and clone_ip:
+        return None  # a template usually has no address, so that each clone can get its own
+    if net0 and not net0.get("ip") and not net0.get("ip6"):
+        return "neither ip nor ip6 in net0"
+    return None
 
 
 def set_address(change: Change, vm_id: int, ip: str, gateway: str) -> None:

@@ -1754,7 +1754,7 @@ def test_an_address_of_an_interface_above_9_is_in_use(api):
 def test_an_inherited_gateway_outside_the_clones_subnet_is_a_warning(
     api, inherited, parameters, warnings
 ):
-    api.host.add(104, net0=f"name=eth0,{inherited}")
+    api.host.add(104, net0=f"name=eth0,ip=192.0.2.13/24,{inherited}")
     response = change(api, "clone", start=False, **parameters)
     assert_success(response, CLONED, warned(warnings, STOPPED_CLONE))
     assert inherited in api.host.config(105)["net0"].split(",")
@@ -1767,9 +1767,13 @@ OWN_ADDRESS = Mentions("VM 105 may have its source's address", "pct mount 105", 
     "ostype, networks, warnings",
     {
         "unmanaged": ("unmanaged", ["ip=dhcp"], [OWN_ADDRESS]),
-        "host-managed": ("unmanaged", ["host-managed=1", "host-managed=On"], []),
-        "host-managed is off": ("unmanaged", ["host-managed=0"], [OWN_ADDRESS]),
-        "only one is host-managed": ("unmanaged", ["host-managed=1", "ip=dhcp"], [OWN_ADDRESS]),
+        "host-managed": ("unmanaged", ["host-managed=1,ip=dhcp", "host-managed=On"], []),
+        "host-managed is off": ("unmanaged", ["host-managed=0,ip=dhcp"], [OWN_ADDRESS]),
+        "only one is host-managed": (
+            "unmanaged",
+            ["host-managed=1,ip=dhcp", "ip=dhcp"],
+            [OWN_ADDRESS],
+        ),
         "no interface": ("unmanaged", [], []),
         "manual": ("debian", ["ip=manual"], [OWN_ADDRESS]),
         "manual and host-managed": ("unmanaged", ["host-managed=1,ip=manual"], [OWN_ADDRESS]),
@@ -1780,6 +1784,34 @@ def test_a_clone_that_may_set_its_own_address_warns(api, ostype, networks, warni
     settings = {f"net{i}": f"name=eth{i},{options}" for i, options in enumerate(networks)}
     api.host.add(104, ostype=ostype, **{"net0": None, **settings})
     assert_success(change(api, "clone", start=False), CLONED, warned(warnings, STOPPED_CLONE))
+
+
+BLANK = {"net0": "name=eth0,bridge=vmbr0"}
+MANUAL = {"net0": "name=eth0,ip=manual"}
+
+
+@table(
+    "source, ip, cause",
+    {
+        "blank": ({**BLANK, **RUNNING}, None, "neither ip nor ip6"),
+        "blank, with ip": ({**BLANK, **RUNNING}, "dhcp", "neither ip nor ip6"),
+        "a blank template": ({**BLANK, "template": 1}, None, "neither ip nor ip6"),
+        "a blank template, with ip": ({**BLANK, "template": 1}, "dhcp", None),
+        "a manual template, with ip": ({**MANUAL, "template": 1}, "dhcp", "ip=manual"),
+        "an unmanaged template, with ip": (
+            {**BLANK, "template": 1, "ostype": "unmanaged"}, "dhcp", "ostype unmanaged"
+        ),
+        "only a gateway": ({"net0": "name=eth0,gw=192.0.2.1"}, None, "neither ip nor ip6"),
+        "only IPv6": ({"net0": "name=eth0,ip6=auto"}, None, None),
+        "only net1 is blank": ({"net1": "name=eth1"}, None, None),
+        "no net0": ({"net0": None}, None, None),
+    },
+)  # fmt: skip
+def test_a_clone_starts_and_says_why_it_may_have_its_sources_address(api, source, ip, cause):
+    api.host.add(104, **source)
+    warnings = [Mentions(*OWN_ADDRESS.facts, f"the source has {cause}")] if cause else []
+    assert_success(change(api, "clone", ip=ip), CLONED, warned(warnings, STARTED_CLONE))
+    assert api.host.is_running(105)
 
 
 def test_an_unmanaged_clone_is_started_and_warns_although_it_got_an_address(api):
