@@ -85,7 +85,7 @@ from typing import (
 )
 from urllib.parse import parse_qsl, unquote
 
-VERSION = "1.6.10"
+VERSION = "1.6.11"
 CONFIG_PATH = "/etc/lxc_autoscale_ml/lxc_autoscale_api.yaml"
 SAMPLE_KEY = "your-secret-api-key"
 
@@ -304,9 +304,10 @@ def set_memory(change: Change, vm_id: int, memory: int, swap: int | None = None)
 
     The kernel throttles a container at `memory.high`, which Proxmox sets below the limit by 1/128
     or by 128 MB, whichever is less. The room for program code is `memory.high`, plus the available
-    swap, minus the usage without caches. It is at most `memory.high` minus the locked pages.
-    Lowering a limit gets 409 if that room is below 5 MB, and a warning that the container may hang
-    if it is below 20 MB. A raw line for a limit applies again at the next start.
+    swap, minus the usage without caches. It is at most `memory.high` minus the locked pages
+    (`mlock`), which cannot be swapped out. Lowering a limit gets 409 if that room is below 5 MB,
+    and a warning that the container may hang if it is below 20 MB. The daemon also warns if the
+    container has to swap. A raw line for a limit applies again at the next start.
     """
     warnings = check_memory_limits(change.ct, memory * MIB, None if swap is None else swap * MIB)
     node_memory = memory_of(change.node)
@@ -471,8 +472,12 @@ def roll_back(change: Change, vm_id: int, snapshot_name: str) -> None:
 
     Warnings give each changed setting's old and new value, but only the name of `entrypoint`, `env`
     (`lxc.environment.runtime` on VE 9) and raw lines, which may hold secrets. Restoring the line of
-    a shrunken disk with `pct set` does not grow it, and only makes `size=` wrong. Under HA, a
-    running container is restarted even if Proxmox refuses, for example for an offline storage.
+    a shrunken disk with `pct set` does not grow it, and only makes `size=` wrong. On ZFS, a grown
+    disk stays large if the snapshot was taken before VE 9; `pct df ID` shows the real size.
+
+    Under HA, the daemon stops a running container before it asks Proxmox for the rollback. So the
+    container is restarted even if Proxmox then refuses, for example because a storage is offline,
+    or because another tool has taken a newer ZFS snapshot, which the daemon cannot see.
 
     On ZFS, a rollback that fails midway leaves the container stopped. While Ceph is down, changes
     fail after 1 to 5 minutes, and a rollback leaves the container stopped and locked.
@@ -595,11 +600,18 @@ def clone(
     inactive until its first full clone; on VE 9, so is a container that has not run since the boot.
 
     An id from `containers.allowed` or `new_vm_id` has to satisfy `next-id` in datacenter.cfg only
-    if that has `enforce=1`. In that case, a `new_vm_id` that violates it gets 409.
+    if that has `enforce=1`, which makes it binding for all containers and virtual machines. In that
+    case, a `new_vm_id` that violates it gets 409.
 
     Addresses in raw `lxc.net` lines count as static, and `ip` does not replace them. Nor does it
-    replace an address that the guest sets itself. The clone of a running container does not get
-    the text of the Notes field in Proxmox's web interface.
+    reliably replace an address that is set inside the guest, where a `.pve-ignore` file can also
+    keep Proxmox from writing the new one. The daemon warns of such an address for
+    `ostype: unmanaged`, unless all interfaces have `host-managed=1`, with which Proxmox sets their
+    addresses. It also warns if net0 has `ip=manual`, or is blank (neither `ip` nor `ip6`). A
+    template's blank net0 causes no warning if you send `ip`.
+
+    The clone of a running container does not get the text of the Notes field in Proxmox's web
+    interface.
     """
     source = change.ct
     refuse_id_or_pool(new_vm_id, pool)
@@ -828,7 +840,7 @@ def warn_of_inherited_settings(change: Change, clone_id: int, ip: str) -> None:
     if reason := why_guest_may_set_address(conf, ip):
         cause = f"the source has {reason}, so an address may be set inside the guest"
         edit = f"edit its files between pct mount {clone_id} and pct unmount {clone_id}"
-        way_out = f"unless the source uses DHCP, make sure that the clone is stopped, and {edit}"
+        way_out = f"unless the source's own files use DHCP, stop the clone if it runs, and {edit}"
         change.warn(f"VM {clone_id} may have its source's address: {cause}; {way_out}")
     # pct refuses to clone a bind mount in mp0, mp1, …, but copies one in a raw line.
     for key, value in conf.raw_lines:
@@ -944,8 +956,9 @@ def fetch_conflict(own_id: int, claims: dict[IPAddress, int]) -> tuple[str, bool
 def delete_clone(change: Change, vm_id: int) -> None:
     """Destroy a container, running or stopped, whether or not it is a clone.
 
-    Since pve-container 6.1.11, a busy or offline volume stays, with a warning. Remove it with
-    `pvesm free`.
+    A volume that has the container's id but is not listed in its configuration stays on its
+    storage. Since pve-container 6.1.11, a busy or offline volume also stays, with a warning. Remove
+    such volumes with `pvesm free`. On btrfs, a deletion frees space only after 5 to 40 s or more.
     """
     destroy = DESTROY._replace(refusals_if_unchanged=root_disk_refusals(change.ct))
     try:
@@ -2629,6 +2642,10 @@ def show_status(vm_id: int) -> Success[ContainerStatus]:
       100. It is null for about 25 s after a start, and in the first report after pvestatd restarts.
       It stays below 100 if the node has fewer CPUs than `cpu`, or the container is pinned to fewer.
       One value can be wrong, even 0, when pvestatd or any container on the node starts or stops.
+      While a storage is unreachable, each value may cover less than a second, and so be far from
+      the average. According to its changelog, pve-manager 9.2.22 corrects that measurement.
+    - As in Proxmox, disk traffic is counted again for each stacked device, such as the layers of
+      LVM-thin. On ZFS, writes and most reads are not counted.
     - After a rollback has shrunk the root disk, `disk_used` is null until the next report. A shrink
       of up to 1 %, or a few percent on ext4, goes unnoticed. If a disk stays over 1 % larger than
       `size=`, every change of the configuration makes `disk_used` null until the next report.
@@ -4985,7 +5002,7 @@ or half-closes, and gets 409 or 503 after 60 s; with respond-async, it may wait 
 API key has its own idempotency keys, which last as long as their changes are in /operations.
 Each resource pool has its own history, so its clients cannot push out others' idempotency keys.
 Idempotency keys are lost if their record is unreadable, or if you upgrade this daemon from version
-1.4.0 or earlier, or downgrade it to 1.5.0. Let clients finish their retries before you do that.
+1.4.0 or earlier. A downgrade to 1.5.0 can also lose them. Let clients finish their retries first.
 
 Clones, snapshots, rollbacks and deletions share three quarters of `proxmox.max_commands`. If that
 many hang, the next such change gets 503. Hanging commands delay a start, stop or scaling request by
