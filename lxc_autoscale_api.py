@@ -956,9 +956,9 @@ def fetch_conflict(own_id: int, claims: dict[IPAddress, int]) -> tuple[str, bool
 def delete_clone(change: Change, vm_id: int) -> None:
     """Destroy a container, running or stopped, whether or not it is a clone.
 
-    A volume that has the container's id but is not listed in its configuration stays on its
-    storage. Since pve-container 6.1.11, a busy or offline volume also stays, with a warning. Remove
-    such volumes with `pvesm free`. On btrfs, a deletion frees space only after 5 to 40 s or more.
+    Since pve-container 6.1.11, a busy or offline volume stays, with a warning. Remove it with
+    `pvesm free`. A volume that has the container's id but is not in its configuration also stays;
+    another container may be using it. On btrfs, freeing the space takes 5 to 40 s or more.
     """
     destroy = DESTROY._replace(refusals_if_unchanged=root_disk_refusals(change.ct))
     try:
@@ -5002,7 +5002,8 @@ or half-closes, and gets 409 or 503 after 60 s; with respond-async, it may wait 
 API key has its own idempotency keys, which last as long as their changes are in /operations.
 Each resource pool has its own history, so its clients cannot push out others' idempotency keys.
 Idempotency keys are lost if their record is unreadable, or if you upgrade this daemon from version
-1.4.0 or earlier. A downgrade to 1.5.0 can also lose them. Let clients finish their retries first.
+1.4.0 or earlier. A downgrade to 1.5.0 can also lose them. Let clients finish their retries before
+such an upgrade or downgrade.
 
 Clones, snapshots, rollbacks and deletions share three quarters of `proxmox.max_commands`. If that
 many hang, the next such change gets 503. Hanging commands delay a start, stop or scaling request by
