@@ -838,9 +838,9 @@ def warn_of_inherited_settings(change: Change, clone_id: int, ip: str) -> None:
     if conf.flag("protection"):
         change.warn(f"VM {clone_id} is protected like its source, so it cannot be deleted")
     if reason := why_guest_may_set_address(conf, ip):
-        cause = f"the source has {reason}, so an address may be set inside the guest"
+        cause = f"the source has {reason}, so a static address may be set inside the guest"
         edit = f"edit its files between pct mount {clone_id} and pct unmount {clone_id}"
-        way_out = f"unless the source's own files use DHCP, stop the clone if it runs, and {edit}"
+        way_out = f"in that case, make sure that the clone is stopped, and {edit}"
         change.warn(f"VM {clone_id} may have its source's address: {cause}; {way_out}")
     # pct refuses to clone a bind mount in mp0, mp1, …, but copies one in a raw line.
     for key, value in conf.raw_lines:
