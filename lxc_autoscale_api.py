@@ -642,6 +642,8 @@ def clone(
     warn_of_inherited_settings(change, new_vm_id, ip)
     if ip:
         set_address(change, new_vm_id, ip, gateway)
+    if start is False:
+        warn_of_shared_address(change, new_vm_id)
     started = start is not False and start_clone(change, new_vm_id, force=bool(start))
     wait_for_guest_list(change, new_vm_id, is_listed=True)
     return Cloned(vm_id=new_vm_id, started=started)
@@ -839,7 +841,7 @@ def warn_of_inherited_settings(change: Change, clone_id: int, ip: str) -> None:
         change.warn(f"VM {clone_id} is protected like its source, so it cannot be deleted")
     if reason := why_guest_may_set_address(conf, ip):
         cause = f"the source has {reason}, so a static address may be set inside the guest"
-        edit = f"edit its files between pct mount {clone_id} and pct unmount {clone_id}"
+        edit = f"edit its existing files between pct mount {clone_id} and pct unmount {clone_id}"
         way_out = f"in that case, make sure that the clone is stopped, and {edit}"
         change.warn(f"VM {clone_id} may have its source's address: {cause}; {way_out}")
     # pct refuses to clone a bind mount in mp0, mp1, …, but copies one in a raw line.
@@ -898,6 +900,21 @@ def is_on_link(gateway: str, cidr: str) -> bool:
 
 
 starting: dict[IPAddress, int] = {}  # static addresses of the clones that are being started
+BEFORE_START = (
+    "change the clone's address in Proxmox before it starts (with onboot, it starts with its node)"
+)
+
+
+def warn_of_shared_address(change: Change, vm_id: int) -> None:
+    """Check a clone that stays stopped. It claims no address, so it holds up no other clone."""
+    try:
+        addresses = change.fetch_now(vm_id).static_addresses()
+        if claims := {address: starting.get(address, vm_id) for address in addresses}:
+            shared, _ = change.read(fetch_conflict, vm_id, claims)
+            if shared:
+                change.warn(f"VM {vm_id} shares {shared}; {BEFORE_START}")
+    except ApiError as error:
+        change.warn(f"Could not check whether VM {vm_id} shares an address: {error.message}")
 
 
 def start_clone(change: Change, vm_id: int, force: bool) -> bool:
@@ -915,8 +932,7 @@ def start_clone(change: Change, vm_id: int, force: bool) -> bool:
                 raise
             change.warn(f"Could not check whether VM {vm_id} shares an address: {error.message}")
         if is_in_use and not force:
-            onboot = "if it has onboot set, it still starts with the node"
-            change.warn(f"VM {vm_id} was not started, because it shares {shared}; {onboot}")
+            change.warn(f"VM {vm_id} was not started, because it shares {shared}; {BEFORE_START}")
             return False
         if shared:
             change.warn(f"VM {vm_id} shares {shared}; give each container an address of its own")

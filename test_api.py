@@ -1575,7 +1575,16 @@ STATIC_NET = {"ip": "192.0.2.21/24", "gw": "192.0.2.1"}
             Mentions("192.0.2.21", "stopped VM 104"),
         ),
         "address of a stopped source and start false": (
-            {**STATIC, "running": False}, {"start": False}, False, STATIC_NET, None
+            {**STATIC, "running": False}, {"start": False}, False, STATIC_NET,
+            Mentions("192.0.2.21", "stopped VM 104"),
+        ),
+        "address in use and start false": (
+            STATIC, {"start": False}, False, STATIC_NET,
+            Mentions("192.0.2.21", "VM 104 (running)", "in Proxmox before it starts", "onboot"),
+        ),
+        "new address and start false": (
+            STATIC, {"start": False, "ip": "192.0.2.22/24"}, False,
+            {**STATIC_NET, "ip": "192.0.2.22/24"}, None,
         ),
         "address of a template": (
             {**STATIC, "running": False, "template": 1}, {"full": True}, True, STATIC_NET, None
@@ -1645,6 +1654,18 @@ def test_the_address_of_a_clone_that_is_still_starting_is_in_use(api, address, d
     assert_success(first.result(), CLONED, STARTED_CLONE)
     assert_success(second, "Cloned VM 106 to new VM 107 (web)", {"vm_id": 107, **data})
     assert (api.host.is_running(105), api.host.is_running(107)) == (True, data["started"])
+
+
+def test_a_clone_that_stays_stopped_claims_no_address_and_sees_the_claims_of_others(api):
+    api.host.add_many([104, 106])
+    address = {"ip": "192.0.2.20/24", "gateway": "192.0.2.1"}
+    assert change(api, "clone", new_vm_id=107, start=False, **address).status == 200
+    with api.host.hold("start", 105):
+        starting = api.background(change, api, "clone", **address)
+        api.host.wait_until_held("start", 105)
+        stopped = change(api, "clone", 106, new_vm_id=108, start=False, **address)
+    assert_success(starting.result(), CLONED, warned([Mentions("stopped VM 107")], STARTED_CLONE))
+    assert stopped.body["data"]["warnings"] == [Mentions("VM 105 (starting), VM 107")]
 
 
 def test_the_address_of_a_deleted_clone_is_free_again(api):
@@ -1721,10 +1742,24 @@ def test_only_a_forced_start_goes_on_if_the_addresses_cannot_be_checked(start, f
     assert api.host.is_running(105) == bool(force)
 
 
-def test_a_clone_with_dhcp_reads_no_other_configuration(api):
+@pytest.mark.parametrize("unreadable", [105, 106], ids=["the clone", "another container"])
+def test_a_clone_that_stays_stopped_succeeds_if_its_address_cannot_be_checked(start, unreadable):
+    api = start(constants={"OUTAGE_SECONDS": 0})
+    api.host.add_many([104, 106], **STATIC)
+    with api.host.hold("delsnapshot", 104):
+        request = api.background(change, api, "clone", start=False)
+        api.host.wait_until_held("delsnapshot", 104)
+        api.host.config_path(unreadable).unlink()
+        api.host.config_path(unreadable).mkdir()  # reading it fails
+    warning = Mentions("could not check", "address", "cannot be read")
+    assert_success(request.result(), CLONED, warned([warning], STOPPED_CLONE))
+
+
+@table("starts, data", {"started": (None, STARTED_CLONE), "stopped": (False, STOPPED_CLONE)})
+def test_a_clone_with_dhcp_reads_no_other_configuration(api, starts, data):
     api.host.add_many([104, 106])
     make_hang(api.host.config_path(106))
-    assert_success(change(api, "clone"), CLONED, STARTED_CLONE)
+    assert_success(change(api, "clone", start=starts), CLONED, data)
 
 
 def test_an_address_of_an_interface_above_9_is_in_use(api):
