@@ -394,6 +394,7 @@ def grow_disk(
         raise ApiError(409, f"VM {vm_id} is a template, whose disks cannot grow")
     before = change.ct.conf.size(disk)
     if not before:
+        change.ct.refuse_if_locked()  # during a restore, the configuration may have only its lock
         way_out = f"if it is a volume without size=, run: pct rescan --vmid {vm_id}"
         raise ApiError(409, f"VM {vm_id} has no {disk} with a size of its own; {way_out}")
     now = in_unit(before, GIB)
@@ -616,6 +617,7 @@ def clone(
     source = change.ct
     refuse_id_or_pool(new_vm_id, pool)
     if ip and "net0" not in source.conf.networks:
+        source.refuse_if_locked()  # a restore may not have written net0 yet
         raise ApiError(409, f"VM {vm_id} has no net0, so ip cannot be set")
     if source.runs and full is False:
         raise ApiError(409, f"VM {vm_id} is running, so only a full clone is possible")
@@ -2267,6 +2269,8 @@ def explain(step: Step) -> ApiError:
             ": usually the container has a bind mount, which also rules out clones, or its storage"
             " does not support snapshots, so that only a stopped source can be cloned"
         )
+    if re.search("not allowed for linked clones$|^Linked clone feature", message):
+        message += "; set the parameter full to true, which copies the disks"
     return ApiError(status, message, step.printed)
 
 

@@ -1892,6 +1892,31 @@ def test_an_impossible_clone_is_refused_before_any_command(api, source, paramete
     assert api.host.changes() == []
 
 
+@table("kind, parameters", {"resize": ("resize", {}), "clone": ("clone", {"ip": "dhcp"})})
+def test_a_setting_that_a_restore_has_yet_to_write_is_blamed_on_the_lock(api, kind, parameters):
+    api.host.add(104)
+    api.host.config_path(104).write_text("lock: create\n")
+    response = change(api, kind, **parameters)
+    assert_error(response, 409, "nothing_done", error="VM 104 is locked (create)")
+    assert api.host.changes() == []
+
+
+def test_a_template_that_is_cloned_to_a_storage_asks_for_full(api):
+    api.host.add(104, template=1)
+    response = change(api, "clone", storage="local-zfs")
+    error = Mentions("'storage' not allowed", "full to true")
+    assert_error(response, 400, "nothing_done", error=error, details=TEXT)
+    assert_success(change(api, "clone", storage="local-zfs", full=True), CLONED, STARTED_CLONE)
+
+
+def test_a_template_whose_disk_cannot_be_linked_asks_for_full(api):
+    api.host.add(104, template=1)
+    stderr = "Linked clone feature for 'local:104/base-104-disk-0.raw' is not available"
+    api.host.inject("clone", 104, stderr=stderr + "\n")
+    error = Mentions(stderr, "full to true")
+    assert_error(change(api, "clone"), 409, "nothing_done", error=error, details=stderr)
+
+
 @table(
     "stderr, error",
     {
