@@ -85,7 +85,7 @@ from typing import (
 )
 from urllib.parse import parse_qsl, unquote
 
-VERSION = "1.6.11"
+VERSION = "1.6.12"
 CONFIG_PATH = "/etc/lxc_autoscale_ml/lxc_autoscale_api.yaml"
 SAMPLE_KEY = "your-secret-api-key"
 
@@ -595,7 +595,8 @@ def clone(
     An intact clone gets 500 if the storage ends up nearly full, or if another disk of the node
     fails during the copy. A half-made clone can leave a volume that no container shows, even after
     its deletion. Find it with `pvesm list STORAGE --vmid ID` (a directory or btrfs needs the
-    content type `images`), and remove it with `pvesm free`.
+    content type `images`). A later guest may have the same id, so read the notes of `/clone/delete`
+    before you remove a volume.
 
     The check for free space counts an inactive LVM-thin volume as empty. A template is usually
     inactive until its first full clone; on VE 9, so is a container that has not run since the boot.
@@ -903,7 +904,7 @@ def is_on_link(gateway: str, cidr: str) -> bool:
 
 starting: dict[IPAddress, int] = {}  # static addresses of the clones that are being started
 BEFORE_START = (
-    "change the clone's address in Proxmox before it starts (with onboot, it starts with its node)"
+    "change the clone's address in Proxmox before you start it; with onboot, it starts at boot"
 )
 
 
@@ -974,9 +975,14 @@ def fetch_conflict(own_id: int, claims: dict[IPAddress, int]) -> tuple[str, bool
 def delete_clone(change: Change, vm_id: int) -> None:
     """Destroy a container, running or stopped, whether or not it is a clone.
 
-    Since pve-container 6.1.11, a busy or offline volume stays, with a warning. Remove it with
-    `pvesm free`. A volume that has the container's id but is not in its configuration also stays;
-    another container may be using it. On btrfs, freeing the space takes 5 to 40 s or more.
+    Since pve-container 6.1.11, a busy or offline volume stays, with a warning. A volume that has
+    the container's id but is not in its configuration also stays. On btrfs, freeing the space takes
+    5 to 40 s or more.
+
+    `pvesm free` can remove even a running guest's disk. Use it only for a volume that no guest's
+    configuration names: `grep -r NAME /etc/pve/nodes` must print nothing, where NAME follows the
+    last colon or slash of the volume's id. First wait until no node is creating, copying or moving
+    a disk, because a configuration names the new volume only afterwards.
     """
     destroy = DESTROY._replace(refusals_if_unchanged=root_disk_refusals(change.ct))
     try:
@@ -1376,8 +1382,13 @@ class Change:
         if now and not unlocks:  # only a deletion works on volumes without leaving its lock
             failed = [command for command in failed if command.name == DESTROY.name]
         sentences += [command.aftermath for command in failed]
+        if unlocks:
+            sentences.append(
+                f"Wait until pvenode task list --source active on node '{self.node.name}' shows no"
+                " backup or clone, because those can lock a container without showing its id."
+            )
         if commands := dict.fromkeys([*unlocks, *deletions, *self.repairs]):
-            where = f"If no task of VM {self.vm_id} is running, run on node '{self.node.name}'"
+            where = f"When no task is using VM {self.vm_id}, run on node '{self.node.name}'"
             sentences.append(f"{where}: {'; '.join(commands)}")
         return " ".join(filter(None, sentences))
 

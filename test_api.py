@@ -1580,7 +1580,7 @@ STATIC_NET = {"ip": "192.0.2.21/24", "gw": "192.0.2.1"}
         ),
         "address in use and start false": (
             STATIC, {"start": False}, False, STATIC_NET,
-            Mentions("192.0.2.21", "VM 104 (running)", "in Proxmox before it starts", "onboot"),
+            Mentions("192.0.2.21", "VM 104 (running)", "in Proxmox before you start", "onboot"),
         ),
         "new address and start false": (
             STATIC, {"start": False, "ip": "192.0.2.22/24"}, False,
@@ -2135,6 +2135,7 @@ def test_advice_appears_once(api):
     details = change(api, "clone").body["details"]
     (name,) = api.host.snapshots(104)
     assert details.count("run on node") == 1
+    assert details == Mentions("no backup or clone", "task list --source active on node 'proxmox'")
     assert details.endswith(f"'proxmox': pct unlock 104; pct delsnapshot 104 {name}")
 
 
@@ -4959,6 +4960,11 @@ def test_advice_tells_what_may_be_left_and_never_just_to_repeat(
     details = fail_change(kind, running, IN_USE, fault).body["details"]
     assert details.splitlines()[-1] == Mentions(*facts)
     assert re.findall("run on node 'proxmox': (.*)", details) == commands
+
+
+def test_a_repair_without_an_unlock_does_not_wait_for_the_backups_of_others(fail_change):
+    advice = fail_change("rollback", True, IN_USE, STOPS).body["details"].splitlines()[-1]
+    assert advice == "When no task is using VM 104, run on node 'proxmox': pct start 104"
 
 
 @table("fault, is_advised", {"it was not stopped": ({}, False), "its start failed": (STOPS, True)})
