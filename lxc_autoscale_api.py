@@ -647,7 +647,9 @@ def clone(
         set_address(change, new_vm_id, ip, gateway)
     if start is False:
         warn_of_shared_address(change, new_vm_id)
-    started = start is not False and start_clone(change, new_vm_id, force=bool(start))
+        started = False
+    else:
+        started = start_clone(change, new_vm_id, force=bool(start))
     wait_for_guest_list(change, new_vm_id, is_listed=True)
     return Cloned(vm_id=new_vm_id, started=started)
 
@@ -909,10 +911,11 @@ BEFORE_START = (
 
 
 def warn_of_shared_address(change: Change, vm_id: int) -> None:
-    """Check a clone that stays stopped. It claims no address, so it holds up no other clone."""
+    """Check a clone that stays stopped. Unlike `start_clone`, this adds no claim to `starting`."""
     try:
         addresses = change.fetch_now(vm_id).static_addresses()
-        if claims := {address: starting.get(address, vm_id) for address in addresses}:
+        if addresses:
+            claims = {address: starting.get(address, vm_id) for address in addresses}
             shared, _ = change.read(fetch_conflict, vm_id, claims)
             if shared:
                 change.warn(f"VM {vm_id} shares {shared}; {BEFORE_START}")
@@ -980,9 +983,9 @@ def delete_clone(change: Change, vm_id: int) -> None:
     5 to 40 s or more.
 
     `pvesm free` can remove even a running guest's disk. Use it only for a volume that no guest's
-    configuration names: `grep -r NAME /etc/pve/nodes` must print nothing, where NAME follows the
-    last colon or slash of the volume's id. First wait until no node is creating, copying or moving
-    a disk, because a configuration names the new volume only afterwards.
+    configuration names. First wait until no node is creating, copying or moving a disk, because a
+    configuration names the new volume only afterwards. Then `grep -r NAME /etc/pve/nodes` must
+    print nothing. NAME is the part of the volume's id after the last colon or slash.
     """
     destroy = DESTROY._replace(refusals_if_unchanged=root_disk_refusals(change.ct))
     try:
