@@ -5689,6 +5689,10 @@ def find_warnings(path: str, document: Document, new: Config) -> Iterator[str]:
         place = f"{path}:{document.lines['containers.allowed']}"
         warning = "containers.allowed has no items, so ALL containers may be changed"
         yield f"{place}: {warning}; write [] if that is intended"
+    if not new.authentication.enabled:
+        place = f"{path}:{document.lines['authentication.enabled']}"
+        address = f"{new.server.address}, port {new.server.port}"
+        yield f"{place}: authentication is off: anyone who reaches {address} can destroy containers"
     for key in new.roles:
         if re.search(r"\$[{(]|\{\{.+\}\}|^\$\w+$|^%\w+%$|^<.*>$", key):
             warning = "looks like a variable or a placeholder, but that very text is the key"
@@ -6040,8 +6044,11 @@ def reload(path: str) -> None:
     with reloading:
         notify(f"RELOADING=1\nMONOTONIC_USEC={time.monotonic_ns() // 1000}")
         try:
-            apply_config(read_config(path))
-            log.info("reloaded %s; server.host and server.port need a restart", path)
+            new = read_config(path)
+            if (new.server.address, new.server.port) != (config.server.address, config.server.port):
+                new = for_old_address(config, new)
+            apply_config(new)
+            log.info("reloaded %s", path)
             log_config_warnings()
         except Exception as error:
             log.error(
@@ -6052,11 +6059,48 @@ def reload(path: str) -> None:
         notify("READY=1")
 
 
+def for_old_address(old: Config, new: Config) -> Config:
+    """Return a new configuration without what would loosen access to the address in use.
+
+    Only a restart moves the daemon, and what is safe on 127.0.0.1 may not be safe on the network.
+    """
+    proxies = new.server.proxy_networks
+    changed_proxies = set(old.server.proxy_networks) ^ set(proxies)
+    has_weaker_limit = old.rate_limiting.enabled and (
+        not new.rate_limiting.enabled
+        or new.rate_limiting.max_requests_per_minute > old.rate_limiting.max_requests_per_minute
+        or new.rate_limiting.time_window_seconds < old.rate_limiting.time_window_seconds
+    )
+    has_to_wait = {
+        "server.host": True,
+        "server.port": True,
+        "server.tls_certificate": not new.tls,
+        "server.tls_key": not new.tls,
+        # The clients of a proxy on this host are rate limited only while that proxy is trusted.
+        "server.trusted_proxies": any(net in proxies or net.is_loopback for net in changed_proxies),
+        "server.max_connections": new.server.max_connections > old.server.max_connections,
+        "authentication.enabled": not new.authentication.enabled,
+        "authentication.metrics": new.authentication.metrics == "open",
+        "rate_limiting.enabled": has_weaker_limit,
+        "rate_limiting.max_requests_per_minute": has_weaker_limit,
+        "rate_limiting.time_window_seconds": has_weaker_limit,
+    }
+    kept = [
+        name
+        for name, waits in has_to_wait.items()
+        if waits and attrgetter(name)(old) != attrgetter(name)(new)
+    ]
+    log.warning("these settings keep their old values until a restart: %s", ", ".join(kept))
+    for name in kept:
+        section, key = name.split(".")
+        values = replace(getattr(new, section), **{key: attrgetter(name)(old)})
+        new = replace(new, **{section: values})
+    return replace(new, tls=new.tls or old.tls)
+
+
 def log_config_warnings() -> None:
     for warning in config.warnings:
         log.warning("%s", warning)
-    if not config.authentication.enabled:
-        log.warning("authentication is off: anyone who reaches this port can destroy containers")
 
 
 def renew_certificate() -> None:

@@ -7937,6 +7937,85 @@ def test_a_reload_keeps_no_value_of_the_old_file(start, tmp_path):
     wait_until(lambda: "/scale/cores" in read_file(tmp_path / "new.log", ""))
 
 
+MOVED = {"host": "127.0.0.2"}
+
+
+@table(
+    "server, setting",
+    {"a new host": (MOVED, "server.host"), "a new port": ({"port": 1}, "server.port")},
+)
+def test_an_address_that_the_file_has_given_up_keeps_its_authentication(start, server, setting):
+    api = start(authentication={"metrics": "key"})
+    api.host.add(104)
+    for _ in range(2):
+        reload_with(api, server=server, authentication={"enabled": False})
+        assert change(api, "destroy", key=None).status == 401
+        assert api.get("/metrics", key=None).status == 401
+        assert api.get("/routes").status == 200
+    kept = f"until a restart: {setting}, authentication.enabled, authentication.metrics\n"
+    wait_until(lambda: api.log("error_log").count(kept) == 2)
+
+    reload_with(api, authentication={"enabled": False})  # the file names the address again
+    assert change(api, "destroy", key=None).status == 200
+
+
+def test_keys_and_restrictions_apply_at_once_at_an_address_that_the_file_has_given_up(start):
+    api = start(authentication={"enabled": False})
+    api.host.add(104)
+    authentication = {"api_key": OTHER_KEY, "metrics": "key"}
+    reload_with(api, server=MOVED, authentication=authentication, containers={"protected": [104]})
+    assert api.get("/routes").status == 401
+    assert api.get("/metrics", key=None).status == 401
+    assert_error(change(api, "set", key=OTHER_KEY), 403, "nothing_done")
+    api.wait_for_log("until a restart: server.host\n", "error_log")
+
+
+@table(
+    "old, new, limit",
+    {
+        "turned off": ({}, {"enabled": False, "max_requests_per_minute": 7}, "120"),
+        "raised": ({}, {"max_requests_per_minute": 121}, "120"),
+        "a shorter window": ({}, {"max_requests_per_minute": 7, "time_window_seconds": 59}, "120"),
+        "lowered": ({}, {"max_requests_per_minute": 119}, "119"),
+        "turned on": ({"enabled": False}, {"max_requests_per_minute": 500}, "500"),
+    },
+)
+def test_an_address_that_the_file_has_given_up_gets_no_weaker_rate_limit(start, old, new, limit):
+    api = start(rate_limiting=old)
+    reload_with(api, server=MOVED, rate_limiting=new)
+    sent = time.time()
+    headers = get_as(api, "192.0.2.7").headers
+    assert headers["X-RateLimit-Limit"] == limit
+    assert int(headers["X-RateLimit-Reset"]) >= sent + 60
+
+
+@table(
+    "proxies, client",
+    {
+        "one is added": (["127.0.0.1", "10.0.0.1", "10.0.0.2"], "10.0.0.2"),
+        "one is removed": (["127.0.0.1"], "10.0.0.1"),
+        "the one on this host is removed": (["10.0.0.1"], "10.0.0.2"),
+    },
+)
+def test_an_address_that_the_file_has_given_up_trusts_no_new_proxy(start, proxies, client):
+    api = start(server={"trusted_proxies": ["127.0.0.1", "10.0.0.1"]})
+    reload_with(api, server={**MOVED, "trusted_proxies": proxies})
+    get_as(api, "192.0.2.7, 10.0.0.2, 10.0.0.1")
+    api.wait_for_log(f" {client} GET /routes ", "access_log")
+
+
+@table("new, kept", {"more": (257, ", server.max_connections"), "fewer": (255, "")})
+def test_an_address_that_the_file_has_given_up_gets_no_more_connections(api, new, kept):
+    reload_with(api, server={**MOVED, "max_connections": new})
+    api.wait_for_log(f"until a restart: server.host{kept}\n", "error_log")
+
+
+def test_check_config_warns_if_authentication_is_off(check_config):
+    result = check_config("server:\n  port: 5002\nauthentication:\n  enabled: false\n")
+    warning = Mentions("warning: FILE:4: authentication is off", "0.0.0.0, port 5002")
+    assert (result.returncode, result.stdout, result.stderr) == (0, "FILE: ok\n", warning)
+
+
 def test_a_slow_reload_does_not_bring_back_a_revoked_key(start):
     api = start(authentication={"api_keys": [OTHER_KEY]})
     old_text = api.config_path.read_bytes()
@@ -8290,6 +8369,19 @@ def test_a_reload_replaces_the_certificate_and_can_turn_tls_off(start, certifica
     reload_with(api)
     with pytest.raises(OSError):
         served_name(client)
+
+
+def test_an_address_that_the_file_has_given_up_keeps_tls(start, certificate, tmp_path):
+    api = start(constants={"CERTIFICATE_SECONDS": 0.1})
+    renewed = make_certificate(tmp_path, "renewed")
+    client = tls_client(api, certificate, renewed)
+    reload_with(api, server={**MOVED, **tls_settings(certificate)})
+    assert served_name(client) == "localhost"
+    reload_with(api, server=MOVED)
+    assert served_name(client) == "localhost"
+    os.rename(renewed.pem, certificate.pem)
+    os.rename(renewed.key, certificate.key)
+    wait_until(lambda: served_name(client) == "renewed")
 
 
 def test_the_health_option_prints_an_https_address(start, certificate, cli):
@@ -8857,7 +8949,7 @@ MAY_USE = {
     "os._exit", "os.close", "os.cpu_count", "os.environ", "os.environ.get", "os.listdir", "os.open",
     "os.path.dirname", "os.path.exists", "os.read", "os.stat", "os.statvfs", "os.sysconf",
     "os.umask", "shutil.disk_usage", "signal.SIGHUP", "signal.SIGINT", "signal.SIGTERM",
-    "signal.Signals", "signal.signal", "inspect.cleandoc", "inspect.signature",
+    "signal.Signals", "signal.signal", "inspect.cleandoc", "inspect.signature", "attrgetter",
 }  # fmt: skip
 # Imports that cannot start a process or change a file, so all of their names may be used.
 HARMLESS_MODULES = {
