@@ -54,7 +54,7 @@ from collections import OrderedDict, defaultdict, deque
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from concurrent.futures import TimeoutError as FutureTimeout
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, field, fields, is_dataclass, replace
 from enum import Enum, auto
 from functools import cached_property, lru_cache, partial
@@ -100,7 +100,7 @@ MAX_CLIENTS = 5000  # clients that the rate limiter counts one by one
 MAX_OPERATIONS = 1000  # in each history, and that may wait without a client
 MAX_QUEUE = 100  # operations that may run or wait for one container
 SPARE_COMMANDS = 16  # beyond proxmox.max_commands, if that many commands hang
-MAX_SSH = 4  # reads of another node's status at once: its sshd drops logins if there are many
+MAX_LOGINS = 6  # SSH logins under way to one node; its sshd drops some beyond 10 (MaxStartups)
 MAX_LOG_LINES = 20000  # log lines that wait to be written
 MIN_AVAILABLE = 4 << 20  # bytes below which a file system is full; an overflow leaves up to 1 MB
 MIN_ROOM_MB = 5  # a lowered memory limit must leave this for program code; Redis hung with 2 MB
@@ -110,6 +110,7 @@ FILE_SECONDS = 5  # for Proxmox's files to be read
 REPLACE_SECONDS = 0.2  # for a file that Proxmox replaces to be there again
 GUEST_LIST_SECONDS = 2  # for the list of guests to show a clone or a deletion
 OUTAGE_SECONDS = 30  # for /etc/pve or a node to be back, if a change has begun
+LOGIN_SECONDS = 5  # after which an SSH login that hangs no longer counts against MAX_LOGINS
 VOLUME_SECONDS = 0.9  # for the usage of a mount point, whose storage may hang
 REPORT_SECONDS = 60  # after which a node's report is too old; one comes every 10 s
 WARM_UP_SECONDS = 15  # of a container's uptime, before the CPU share in its report is right
@@ -2292,12 +2293,12 @@ def explain(step: Step) -> ApiError:
 
 # The script that runs a command on another node over SSH. If its stdout breaks, pct aborts its
 # work, so it writes to files there. It never ends with 255, which is ssh's own failure. A NUL
-# separates the command's stdout from what root's .bashrc may have printed.
-REMOTE = """umask 022; export LC_ALL=C.UTF-8
+# shows that the login is over, and separates the command's stdout from that of root's .bashrc.
+REMOTE = """printf '\\0'; umask 022; export LC_ALL=C.UTF-8
 files=$(mktemp -d) || exit 1
 "$@" </dev/null >"$files/out" 2>"$files/err"
 code=$?
-printf '\\0'; cat "$files/out"; cat "$files/err" >&2; rm -r "$files"
+cat "$files/out"; cat "$files/err" >&2; rm -r "$files"
 exit $((code == 255 ? 1 : code))
 """
 # What ssh says if it could not connect or log in, so that the script was not begun.
@@ -2359,7 +2360,9 @@ def output_file() -> BinaryIO:
     return tempfile.TemporaryFile()
 
 
-def execute(argv: list[str], timeout: int | None) -> Output:
+def execute(
+    argv: list[str], timeout: int | None, after_login: Callable[[], None] | None = None
+) -> Output:
     """Start a process and wait for it. Only a read has a timeout: a change is never killed."""
     hung[:] = [process for process in hung if process.poll() is None]
     if any(process.args == argv for process in hung):
@@ -2381,15 +2384,24 @@ def execute(argv: list[str], timeout: int | None) -> Output:
         )
     except OSError as error:
         raise NotStarted(f"{argv[0]} cannot be started: {error.strerror}") from None
+    started = time.monotonic()
     with out, err:
+        if after_login:
+            for _ in attempts(min(LOGIN_SECONDS, timeout or math.inf)):
+                if process.poll() is not None or b"\0" in os.pread(out.fileno(), 1 << 16, 0):
+                    break
+            after_login()
         try:
-            process.wait(timeout)
+            process.wait(None if timeout is None else started + timeout - time.monotonic())
         except subprocess.TimeoutExpired:
             os.killpg(process.pid, signal.SIGKILL)
             hung.append(process)
             raise ResultUnknown(f"Timed out after {timeout} s") from None
         texts = [os.pread(file.fileno(), 1 << 24, 0) for file in (out, err)]
         return Output(process.returncode, *(text.decode(errors="replace") for text in texts))
+
+
+logins: dict[str, threading.Semaphore] = {}  # by the name of a node
 
 
 def execute_over_ssh(node: Node, argv: list[str], timeout: int | None) -> Output:
@@ -2414,7 +2426,12 @@ def execute_over_ssh(node: Node, argv: list[str], timeout: int | None) -> Output
     for option in options:
         ssh += ["-o", option]
     script = shlex.join(["sh", "-c", REMOTE, "sh", *argv])
-    output = execute([*ssh, f"root@{node.address}", "--", script], timeout)
+    semaphore = logins.setdefault(node.name, threading.Semaphore(MAX_LOGINS))
+    if not semaphore.acquire(timeout=timeout):
+        raise NotStarted(f"Too many SSH logins to node '{node.name}' are under way")
+    with ExitStack() as login:  # it releases the semaphore once, also if ssh cannot be started
+        login.callback(semaphore.release)
+        output = execute([*ssh, f"root@{node.address}", "--", script], timeout, login.close)
     if output.exit == 255 and NO_LOGIN.search(output.stderr):
         raise NotStarted(f"SSH login to node '{node.name}' failed", output.stderr.strip())
     if output.exit == 255:
@@ -2600,9 +2617,6 @@ def check_health() -> Annotated[Response, Health]:
         return last_health[1]
 
 
-readers: dict[str, threading.Semaphore] = defaultdict(lambda: threading.Semaphore(MAX_SSH))
-
-
 @Endpoint("GET", "/resource/node/status", for_pool_keys="all")
 def show_node(node_name: str) -> Success[NodeStatus]:
     """Show a node's load, memory and disk usage."""
@@ -2611,12 +2625,7 @@ def show_node(node_name: str) -> Success[NodeStatus]:
         raise ApiError(404, f"Node '{node_name}' does not exist; the nodes are: {', '.join(nodes)}")
     node = nodes[node_name]
     files = [MEMINFO, "/proc/loadavg", "/proc/uptime", "/proc/stat"]
-    if not readers[node_name].acquire(timeout=config.proxmox.read_timeout_seconds):
-        raise ApiError(503, f"Too many requests are waiting for node '{node_name}'")
-    try:
-        texts = fetch_files(node, [*files, "/usr/share/perl5/PVE/pvecfg.pm"])
-    finally:
-        readers[node_name].release()
+    texts = fetch_files(node, [*files, "/usr/share/perl5/PVE/pvecfg.pm"])
     return Success(f"Retrieved status for node '{node_name}'", node_status(node, *texts))
 
 

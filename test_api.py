@@ -361,6 +361,7 @@ LIMITS = {
     "REPLACE_SECONDS": 0.2,
     "GUEST_LIST_SECONDS": 2,
     "OUTAGE_SECONDS": 30,
+    "LOGIN_SECONDS": 5,
     "VOLUME_SECONDS": 0.9,
     "REPORT_SECONDS": 60,
     "TURN_SECONDS": 60,
@@ -7328,19 +7329,71 @@ def test_a_read_that_hangs_on_another_node_times_out(start):
     assert samples_of(api, "api_commands_total") == expected
 
 
-def test_at_most_four_status_reads_of_one_node_run_at_once(start):
-    api = start(nodes=NODES, proxmox={"read_timeout_seconds": 600})
+def start_cluster(start, login_seconds=600, **proxmox):
+    proxmox = {"max_commands": 32, "read_timeout_seconds": 600, **proxmox}
+    return start(nodes=NODES, proxmox=proxmox, constants={"LOGIN_SECONDS": login_seconds})
 
-    def logins():
-        return sum("HostKeyAlias=pve2" in call.argv for call in api.host.calls("ssh"))
 
+def count_logins(api, node="pve2"):
+    return sum(f"HostKeyAlias={node}" in call.argv for call in api.host.calls("ssh"))
+
+
+def test_at_most_six_logins_to_one_node_are_under_way(start):
+    api = start_cluster(start)
+    api.host.add_many(range(200, 204), node="pve2")
     with api.host.hold("ssh", "pve2"):
         path = "/resource/node/status?node_name=pve2"
-        requests = [api.background(api.get, path) for _ in range(6)]
-        wait_until(lambda: metrics(api)["api_requests_in_progress"] == 7 and logins() >= 4)
+        requests = [api.background(api.get, path) for _ in range(4)]
+        requests += [api.background(change, api, "set", vm_id) for vm_id in range(200, 204)]
+        wait_until(lambda: api.log().count(" running grep ") == 8 and count_logins(api) >= 6)
         assert api.get("/resource/node/status?node_name=pve4").status == 200
-        assert logins() == 4
-    assert [request.result().status for request in requests] == [200] * 6
+        assert count_logins(api) == 6
+    assert [request.result().status for request in requests] == [200] * 8
+
+
+def test_a_command_that_has_logged_in_holds_up_no_other(start):
+    api = start_cluster(start)
+    api.host.add_many(range(200, 207), node="pve2")
+    requests = []
+    with contextlib.ExitStack() as holds:
+        for vm_id in range(200, 207):
+            holds.enter_context(api.host.hold("set", vm_id))
+            requests.append(api.background(change, api, "set", vm_id))
+            api.host.wait_until_held("set", vm_id)
+    assert [request.result().status for request in requests] == [200] * 7
+
+
+def test_a_login_that_hangs_does_not_hold_up_others_for_good(start):
+    api = start_cluster(start, login_seconds=0.1)
+    with api.host.hold("ssh", "pve2"):
+        path = "/resource/node/status?node_name=pve2"
+        requests = [api.background(api.get, path) for _ in range(7)]
+        wait_until(lambda: count_logins(api) == 7)
+    assert [request.result().status for request in requests] == [200] * 7
+
+
+@table("can_start", {"ssh fails": True, "ssh cannot be started": False})
+def test_a_login_that_has_failed_is_no_longer_under_way(start, can_start):
+    api = start_cluster(start)
+    api.host.add(104, node="pve2")
+    api.host.inject("ssh", "pve2", stderr=NO_ROUTE + "\n")
+    (api.host.directory / "bin/ssh").chmod(0o755 if can_start else 0o644)
+    assert [change(api, "set").status for _ in range(7)] == [503] * 7
+    api.host.clear_fault("ssh", "pve2")
+    (api.host.directory / "bin/ssh").chmod(0o755)
+    assert change(api, "set").status == 200
+
+
+def test_a_read_waits_for_its_login_only_until_its_timeout(start):
+    api = start_cluster(start)
+    api.host.add(104, node="pve2")
+    with api.host.hold("ssh", "pve2"):
+        for _ in range(6):
+            api.background(api.get, "/resource/node/status?node_name=pve2")
+        wait_until(lambda: count_logins(api) == 6)
+        reload_with(api, proxmox={"read_timeout_seconds": 1})
+        assert_error(change(api, "set"), 503, "nothing_done", error=Mentions("logins", "pve2"))
+        assert count_logins(api) == 6
 
 
 @pytest.mark.parametrize("kind", ["set", "start", "snapshot", "delsnapshot", "rollback", "clone"])
