@@ -586,10 +586,19 @@ def clone(
 ) -> Cloned:
     """Clone a running or stopped container, and start the clone.
 
-    Without `start`, it is started unless a running container has its static address. `ip` and
-    `gateway` change only net0: a static `ip` without `gateway` keeps the source's gateway, and the
-    source's static address of the other IP version is removed. `full` copies a template's disks
-    instead of linking them. If a failed clone may remain, the error has its id in `data.vm_id`.
+    Without `start`, it is started unless its static address is in use. `ip` and `gateway` change
+    only net0: a static `ip` without `gateway` keeps the source's gateway, and the source's static
+    address of the other IP version is removed. `full` copies a template's disks instead of linking
+    them. If a failed clone may remain, the error has its id in `data.vm_id`.
+
+    An address is in use if another container has it and is running or may be only briefly down: it
+    is locked for a backup, migration or rollback, HA wants it started, or this daemon has yet to
+    finish a start, reboot or rollback of it. A container counts as running if its node cannot be
+    reached or is hidden by `proxmox.cluster: off`. The daemon does not notice somebody else's
+    reboot, or a start at boot that is yet to come.
+
+    While HA is about to start, stop or move the source, a clone gets 409, because its lock would
+    drive the source into the HA state `error`. A source in `freeze` or `error` can be cloned.
 
     A clone that would fit can get 409 just after a deletion, if the target compresses data, or if
     the source's usage includes zeros, deleted data (LVM-thin) or the padding of small files (ZFS).
@@ -627,6 +636,7 @@ def clone(
     targets = [] if is_linked else refuse_unless_it_fits(change, storage)
     # A copy to ZFS writes no ext4, and fails with an error if it does not fit.
     needs_check = not is_linked and {target.kind for target in targets} != {"zfspool"}
+    refuse_if_ha_is_about_to_act(source)
     with snapshot_if_running(change) as snapshot:
         old_log = fetch_kernel_log(change.node) if needs_check else None
         step = change.pct(
@@ -925,7 +935,7 @@ def warn_of_shared_address(change: Change, vm_id: int) -> None:
 
 
 def start_clone(change: Change, vm_id: int, force: bool) -> bool:
-    """Start a clone and return True, unless a running container has one of its static addresses."""
+    """Start a clone and return True, unless one of its static addresses is in use."""
     addresses = change.fetch_now(vm_id).static_addresses()
     # Claim the addresses first, so that two simultaneous clones cannot both find them unused.
     claims = {address: starting.setdefault(address, vm_id) for address in addresses}
@@ -956,15 +966,15 @@ def fetch_conflict(own_id: int, claims: dict[IPAddress, int]) -> tuple[str, bool
     shared = {address for address, other in claims.items() if other != own_id}
     active = {claims[address]: "starting" for address in shared}  # ids and states
     owners = set(active)
-    for other in containers_on(cluster().managed_nodes()):
+    for other in containers_on(cluster().nodes):
         common = claims.keys() & other.static_addresses()
         if not common or other.vm_id == own_id or other.conf.flag("template"):
             continue
         shared |= common
         owners.add(other.vm_id)
         try:  # one active owner is enough, and each look may take an SSH login
-            if not active and fetch_container(other.node, other.vm_id).runs:
-                active[other.vm_id] = "running"
+            if not active and (state := fetch_activity(other)):
+                active[other.vm_id] = state
         except ApiError:
             active[other.vm_id] = "unreachable, and may be running"
     names = [f"VM {vm_id} ({state})" for vm_id, state in active.items()]
@@ -973,6 +983,24 @@ def fetch_conflict(own_id: int, claims: dict[IPAddress, int]) -> tuple[str, bool
     more = f" and {len(names) - 3} more" if len(names) > 3 else ""
     text = f"{', '.join(sorted(map(str, shared)))} with {', '.join(names[:3])}{more}"
     return (text if shared else ""), bool(active)
+
+
+def fetch_activity(ct: Container) -> str:
+    """Return why a container's addresses count as in use, or "" if it stays stopped."""
+    if ct.node.name not in [node.name for node in cluster().managed_nodes()]:
+        return "on a node that this daemon does not manage, and may be running"
+    # These come first: what starts a container may end just after a look has found it down.
+    calls = {each.route.call for each in operations.unfinished() if each.vm_id == ct.vm_id}
+    ha = ha_state(ct.vm_id)
+    if fetch_container(ct.node, ct.vm_id).runs:
+        return "running"
+    if ct.conf.lock in RESTARTING_LOCKS:
+        return f"down for a {ct.conf.lock} task, which may start it again"
+    if ha and ha.wanted == "started":
+        return "down, but Proxmox HA wants it started"
+    if calls & {start_container, reboot_container, roll_back}:
+        return "down, but another change may start it"
+    return ""
 
 
 @Endpoint("DELETE", "/clone/delete", "Deleted VM {vm_id}", is_heavy=True)
@@ -1072,12 +1100,15 @@ def set_power(change: Change, command: Command, vm_id: int, **options: Any) -> N
             raise
 
 
+RESTARTING_LOCKS = ("backup", "migrate", "rollback")  # their tasks stop and start a container
+
+
 def is_settled(change: Change, vm_id: int, runs: bool) -> bool:
     """Return whether a container is in a state; raise if it is only stopped for a task."""
     if runs:
         return wait_out_start(change, vm_id).has_processes
     ct = change.fetch_now(vm_id)
-    if not ct.runs and ct.conf.lock in ("backup", "migrate", "rollback"):
+    if not ct.runs and ct.conf.lock in RESTARTING_LOCKS:
         reason = f"is locked ({ct.conf.lock}), and that task may start it again"
         raise ApiError(409, f"VM {ct.vm_id} {reason}; retry when the task has ended")
     return not ct.runs
@@ -1163,6 +1194,17 @@ def refuse_restart_under_ha(ct: Container, ha: HAState, harmless: str | None = N
     refuse_if_ha_cannot_act(ct, ha, harmless)
     if ha.wanted == "stopped" or ha.state == "request_stop" or ha.has_request:
         raise ApiError(409, f"Proxmox HA is about to stop or move VM {ct.vm_id}; retry afterwards")
+
+
+def refuse_if_ha_is_about_to_act(ct: Container) -> None:
+    """HA cannot start or stop a container that a clone has locked, and puts it in state error."""
+    ha = ha_state(ct.vm_id)
+    if not ha or ha.state in ("freeze", "error"):  # in these, HA leaves the container alone
+        return
+    if not ha.rests_in("started" if ct.runs else "stopped"):
+        ct.refuse_if_locked()  # a backup may keep it down
+        message = f"Proxmox HA is about to start, stop or move VM {ct.vm_id}; retry afterwards"
+        raise ApiError(409, message)
 
 
 def roll_back_under_ha(change: Change, ha: HAState, snapshot_name: str) -> None:
@@ -1366,11 +1408,13 @@ class Change:
 
     def advice(self, now: Containers) -> str:
         """Return what an administrator has to do about what this change left behind."""
-        own_locks = {lock for step in self.steps for lock in step.command.locks}
-        unlocks, deletions = [], []
+        own_locks = {
+            lock for step in self.steps if not step.is_refused() for lock in step.command.locks
+        }
+        locked, deletions = [], []
         for vm_id, ct in now.items():
             if ct.conf.lock in own_locks - {self.before[vm_id].conf.lock}:
-                unlocks.append(f"pct unlock {vm_id}")
+                locked.append(ct)
             for name in ct.snapshots().keys() - self.before[vm_id].snapshots().keys():
                 if name.startswith(TEMPORARY_SNAPSHOT):
                     deletions.append(f"pct delsnapshot {vm_id} {name}")
@@ -1383,18 +1427,29 @@ class Change:
         if CLONE in failed and self.may_have_cloned():
             (clone_id,) = self.before.keys() - {self.vm_id}
             sentences.append(f"The storage may be too full, and {stray_volumes(clone_id)}.")
-        if now and not unlocks:  # only a deletion works on volumes without leaving its lock
+        if now and not locked:  # only a deletion works on volumes without leaving its lock
             failed = [command for command in failed if command.name == DESTROY.name]
         sentences += [command.aftermath for command in failed]
-        if unlocks:
+        if locked:
             sentences.append(
                 f"Wait until pvenode task list --source active on node '{self.node.name}' shows no"
                 " backup or clone, because those can lock a container without showing its id."
             )
+        sentences += [how_to_delete_half_made(ct) for ct in locked if ct.conf.lock == "create"]
+        unlocks = [f"pct unlock {ct.vm_id}" for ct in locked if ct.conf.lock != "create"]
         if commands := dict.fromkeys([*unlocks, *deletions, *self.repairs]):
             where = f"When no task is using VM {self.vm_id}, run on node '{self.node.name}'"
             sentences.append(f"{where}: {'; '.join(commands)}")
         return " ".join(filter(None, sentences))
+
+
+def how_to_delete_half_made(ct: Container) -> str:
+    """If it were only unlocked, it could start at boot, with its source's address."""
+    unprotect = f"pct set {ct.vm_id} --protection 0; " if ct.conf.flag("protection") else ""
+    return (
+        f"If VM {ct.vm_id} then still has the lock create, it is half-made, so delete it on node"
+        f" '{ct.node.name}' (pct unlock {ct.vm_id}; {unprotect}pct destroy {ct.vm_id})."
+    )
 
 
 def stray_volumes(clone_id: int) -> str:
@@ -2071,7 +2126,8 @@ ID_REFUSED = any_of(
     r"(CT|VM) \d+ already exists",
     r"^guest ID \d+ (was used before|is .* of the next-id range)$",  # with next-id: enforce=1
 )
-NOT_CLONED = any_of(OTHER_TASK, ID_REFUSED)
+SOURCE_REFUSED = any_of(r"^CT is locked \(", MIGRATED)  # a clone checks that only at its beginning
+NOT_CLONED = any_of(SOURCE_REFUSED, ID_REFUSED)
 MIGRATION_LOCK = r"^can't lock file '[^']*/pve-migrate-"  # a replication holds it, too
 NO_WORKER = "start(ing)? worker failed"  # pct could not fork its task (PVE::RESTEnvironment)
 NO_PID = "unable to get PID for CT|pid fd$"  # after a start: the container ran, and has exited
@@ -2137,7 +2193,7 @@ DELSNAPSHOT = Command(
 )
 CLONE = Command(
     "pct clone",
-    OTHER_TASK,
+    SOURCE_REFUSED,
     any_of(EARLY_CHECK, ID_REFUSED, STORAGE_REFUSAL),
     locks=("disk", "create"),
 )
@@ -2191,6 +2247,10 @@ class Step:
         """Return whether a line on stdout matches."""
         return any(re.search(pattern, line) for line in self.out)
 
+    def is_refused(self) -> bool:
+        """Return whether its error proves that it did nothing, whatever others did meanwhile."""
+        return bool(re.search(self.command.refusals, self.error or ""))
+
     def shows_work(self) -> bool:
         """Return whether its task has printed more than it does before it touches anything."""
         is_away = re.search(STORAGE_AWAY, self.last_line)
@@ -2223,7 +2283,7 @@ def outcome_of(steps: list[Step], before: Containers, now: Containers) -> Outcom
         return UNKNOWN if step.command.acts_later else INCOMPLETE
     if parameters := step.refused_parameters():  # pct reports a failed hotplug in the same way
         return INCOMPLETE if NO_HOTPLUG in " ".join(parameters.values()) else NOTHING_DONE
-    if re.search(step.command.refusals, step.error):
+    if step.is_refused():
         return NOTHING_DONE
     if step.shows_work():
         return INCOMPLETE

@@ -1669,6 +1669,69 @@ def test_a_clone_that_stays_stopped_claims_no_address_and_sees_the_claims_of_oth
     assert stopped.body["data"]["warnings"] == [Mentions("VM 105 (starting), VM 107")]
 
 
+def add_template_and_owner(host, **owner):
+    """Add the template 104, and container 106 with the same static address."""
+    host.add(104, template=1, net0=STATIC["net0"])
+    host.add(106, net0=STATIC["net0"], snapshots=["old"], **owner)
+
+
+@table(
+    "owner, state",
+    {
+        "backup": ({"lock": "backup"}, "backup"),
+        "migration": ({"lock": "migrate"}, "migrate"),
+        "rollback": ({"lock": "rollback"}, "rollback"),
+        "HA is about to start it": ({"ha": ("started", "stopped")}, "HA"),
+        "it has crashed under HA": ({"ha": "started"}, "HA"),
+        "it runs under HA": ({"ha": "started", "running": True}, "(running)"),
+        "another lock": ({"lock": "snapshot"}, None),
+        "HA keeps it stopped": ({"ha": "stopped"}, None),
+    },
+)
+def test_an_address_is_in_use_while_its_owner_is_briefly_down(api, owner, state):
+    add_template_and_owner(api.host, **owner)
+    warning = Mentions("not started", "VM 106 (", state) if state else Mentions("stopped VM 106")
+    data = STOPPED_CLONE if state else STARTED_CLONE
+    assert_success(change(api, "clone"), CLONED, warned([warning], data))
+    assert api.host.is_running(105) == data["started"]
+
+
+@table(
+    "kind, vm_id, data",
+    {
+        "start": ("start", 106, STOPPED_CLONE),
+        "reboot": ("reboot", 106, STOPPED_CLONE),
+        "rollback": ("rollback", 106, STOPPED_CLONE),
+        "scaling": ("set", 106, STARTED_CLONE),
+        "the start of another container": ("start", 107, STARTED_CLONE),
+    },
+)
+def test_an_address_is_in_use_while_a_change_may_start_its_owner(api, kind, vm_id, data):
+    add_template_and_owner(api.host, running=kind in ("reboot", "rollback"))
+    api.host.add(107)
+    api.host.inject(kind, vm_id, exit_status=0, running=True)  # so that it sets no lock
+    with api.host.hold(kind, vm_id):
+        other = api.background(change, api, kind, vm_id)
+        api.host.wait_until_held(kind, vm_id)
+        api.host.set_running(106, False)
+        assert_success(change(api, "clone"), CLONED, warned([Mentions("VM 106")], data))
+    assert other.result().status == 200
+
+
+def test_an_address_is_in_use_if_the_start_of_the_source_is_queued_behind_its_clone(api):
+    api.host.add(104, net0=STATIC["net0"])
+    response = clone_and_meanwhile(api, lambda: change(api, "start", headers=ASYNC))
+    assert_success(response, CLONED, warned([Mentions("not started", "VM 104")], STOPPED_CLONE))
+
+
+def test_an_owner_on_a_node_that_the_daemon_does_not_manage_may_be_running(start):
+    api = start(nodes=NODES, proxmox={"cluster": "off"})
+    add_template_and_owner(api.host, node="pve2")
+    warning = Mentions("not started", "VM 106", "may be running")
+    assert_success(change(api, "clone"), CLONED, warned([warning], STOPPED_CLONE))
+    assert api.host.calls("ssh") == []
+
+
 def test_the_address_of_a_deleted_clone_is_free_again(api):
     api.host.add(104)
     address = {"ip": "192.0.2.20/24", "gateway": "192.0.2.1"}
@@ -2127,6 +2190,29 @@ def test_an_id_in_use_is_incomplete_if_the_source_stays_locked(api):
     response = clone_and_meanwhile(api, lambda: api.host.add(105, lock="create"))
     assert_error(response, 409, "incomplete", details=Mentions("pct unlock 104"))
     assert "unlock 105" not in response.body["details"], "that is somebody else's clone"
+
+
+@table("running", {"a stopped source": False, "a running source": True})
+def test_a_simultaneous_clone_of_the_same_source_with_the_same_id_is_left_alone(api, running):
+    api.host.add(104, running=running)
+    api.host.inject("clone", 104, stderr="CT is locked (disk)\n", lock="disk")
+    response = clone_and_meanwhile(api, lambda: api.host.add(105, lock="create"))
+    # The other clone's lock also keeps the temporary snapshot from being deleted.
+    assert_error(response, 409, "incomplete" if running else "nothing_done", details=TEXT)
+    assert not re.search("pct (unlock|destroy)", response.body["details"])
+
+
+@table("protection", {"unprotected": None, "protected": 1})
+def test_the_advice_for_a_half_made_clone_deletes_it(api, protection):
+    api.host.add(104)
+    api.host.inject("clone", 104, exit_status=-signal.SIGKILL, lock="disk")
+    response = clone_and_meanwhile(
+        api, lambda: api.host.add(105, lock="create", protection=protection)
+    )
+    unprotect = "pct set 105 --protection 0; " if protection else ""
+    details = Mentions("still has the lock create", f"(pct unlock 105; {unprotect}pct destroy 105)")
+    assert_error(response, 500, "unknown", details=details, data=STOPPED_CLONE)
+    assert response.body["details"].endswith("'proxmox': pct unlock 104")
 
 
 def test_advice_appears_once(api):
@@ -5239,6 +5325,46 @@ def test_a_stop_that_waits_for_the_ha_manager_forbids_a_reboot(api, vm_id, statu
     api.host.add(104, **RUNNING_UNDER_HA)
     write_file(api.host.pve / "ha/crm_commands", f"stop ct:{vm_id} 0\n")
     assert (change(api, "reboot").status, api.host.changes()) == (status, commands)
+
+
+@table(
+    "source, has_request, fact",
+    {
+        "it was set to started": ({"ha": ("started", "stopped")}, False, "HA"),
+        "it has crashed": ({"ha": "started"}, False, "HA"),
+        "it was set to stopped": ({"ha": ("stopped", "started"), "running": True}, False, "HA"),
+        "it runs against HA's will": ({"ha": "stopped", "running": True}, False, "HA"),
+        "a shutdown was requested": (RUNNING_UNDER_HA, True, "HA"),
+        "it is being moved": ({"ha": ("started", "relocate"), "running": True}, False, "HA"),
+        "a backup has it down": ({"ha": "started", "lock": "backup"}, False, "locked (backup)"),
+    },
+)
+def test_a_source_is_not_locked_while_ha_is_about_to_act(api, source, has_request, fact):
+    api.host.add(104, **source)
+    if has_request:
+        write_file(api.host.pve / "ha/crm_commands", "stop ct:104 60\n")
+    assert_error(change(api, "clone"), 409, "nothing_done", error=Mentions(104, fact))
+    assert api.host.changes() == []
+
+
+@table(
+    "source",
+    {
+        "running": RUNNING_UNDER_HA,
+        "disabled": {"ha": ("disabled", "stopped")},
+        "frozen": {"ha": ("started", "freeze")},
+        "given up": {"ha": ("started", "error")},
+    },
+)
+def test_a_source_that_ha_leaves_alone_can_be_cloned(api, source):
+    api.host.add(104, **source)
+    assert_success(change(api, "clone"), CLONED, STARTED_CLONE)
+
+
+def test_a_source_under_ha_can_be_cloned_as_soon_as_it_is_stopped(api):
+    api.host.add(104, **RUNNING_UNDER_HA)
+    assert change(api, "stop").status == 200
+    assert_success(change(api, "clone"), CLONED, STARTED_CLONE)
 
 
 def test_a_stop_waits_until_ha_considers_the_container_started(start):
@@ -10026,11 +10152,24 @@ def test_an_error_that_only_resembles_a_refusal_proves_nothing(name, refusal, ne
     assert outcomes(step(COMMANDS[name], near_miss)) == NEVER_NOTHING_DONE
 
 
+@table(
+    "name, lock, outcome",
+    {
+        "snapshot": ("SNAPSHOT", "snapshot", "incomplete"),
+        "deletion of a snapshot": ("DELSNAPSHOT", "snapshot", "incomplete"),
+        "clone during a snapshot": ("CLONE", "snapshot", "nothing_done"),
+        "clone during a clone": ("CLONE", "disk", "nothing_done"),
+    },
+)
+def test_any_lock_proves_a_refusal_only_of_a_clone(name, lock, outcome):
+    assert outcomes(step(COMMANDS[name], f"CT is locked ({lock})"))[1] == outcome
+
+
 @pytest.mark.parametrize("name", ["SNAPSHOT", "DELSNAPSHOT", "CLONE"])
 @pytest.mark.parametrize(
     "refusal, near_miss",
     [
-        ("CT is locked (migrate)", "CT is locked (snapshot)"),
+        ("CT is locked (migrate)", "hook failed: CT is locked (migrate)"),
         (BACKUP_LOCK, f"clone failed: {BACKUP_LOCK}"),
         ("Configuration file 'a' does not exist", "snapshot 'a' does not exist"),
         ("Configuration file 'a' does not exist", "failed: Configuration file 'a' does not exist"),
