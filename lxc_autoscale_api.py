@@ -429,7 +429,7 @@ def verify_resize(change: Change, disk: str, wanted: int, step: Step) -> str | N
     vm_id, old = change.vm_id, change.ct.conf.disks[disk]
     finish = f"pct resize {vm_id} {disk} +1G"  # every resize also grows the file system
     error = step.last_line
-    if step.exit and (step.exit < 0 or re.search(GAVE_UP, error)):
+    if step.may_go_on():
         return error  # its task may still be growing the file system
     if "already at specified size" in error:  # an earlier resize was interrupted
         change.repairs.append(finish)
@@ -479,7 +479,9 @@ def roll_back(change: Change, vm_id: int, snapshot_name: str) -> None:
 
     Under HA, the daemon stops a running container before it asks Proxmox for the rollback. So the
     container is restarted even if Proxmox then refuses, for example because a storage is offline,
-    or because another tool has taken a newer ZFS snapshot, which the daemon cannot see.
+    or because another tool has taken a newer ZFS snapshot, which the daemon cannot see. If one of
+    the commands may still be running, the daemon does not ask HA for the start, and `details` has
+    that command instead.
 
     On ZFS, a rollback that fails midway leaves the container stopped. While Ceph is down, changes
     fail after 1 to 5 minutes, and a rollback leaves the container stopped and locked.
@@ -1228,8 +1230,10 @@ def start_again_under_ha(change: Change, vm_id: int) -> None:
     if change.has_begun:
         change.repairs.append(f"ha-manager set ct:{vm_id} --state started")
         now = change.read(ha_state, vm_id)
-        # HA would fail to start a locked container, unless it has given up already.
-        if not change.fetch_now(vm_id).conf.lock or (now and now.state == "error"):
+        # HA must not start a container that is locked or may still be rolling back. If it has
+        # given up already, it gets no request, and the error says how to clear that state.
+        is_busy = any(map(Step.may_go_on, change.steps)) or change.fetch_now(vm_id).conf.lock
+        if not is_busy or (now and now.state == "error"):
             settle_through_ha(change, vm_id, runs=True)
             change.repairs.clear()
 
@@ -2247,6 +2251,10 @@ class Step:
         """Return whether a line on stdout matches."""
         return any(re.search(pattern, line) for line in self.out)
 
+    def may_go_on(self) -> bool:
+        """Return whether the connection broke, a signal ended pct, or pct gave up waiting."""
+        return self.exit is None or self.exit < 0 or bool(re.search(GAVE_UP, self.error or ""))
+
     def is_refused(self) -> bool:
         """Return whether its error proves that it did nothing, whatever others did meanwhile."""
         return bool(re.search(self.command.refusals, self.error or ""))
@@ -2272,10 +2280,8 @@ def outcome_of(steps: list[Step], before: Containers, now: Containers) -> Outcom
     """Decide what became of a change that failed. `now` is empty if it cannot be read."""
     if not steps:
         return NOTHING_DONE  # no command was started
-    if any(step.exit is None or step.exit < 0 for step in steps):
-        return UNKNOWN  # the connection broke, or a signal ended pct: its task may go on
-    if any(re.search(GAVE_UP, step.error or "") for step in steps):
-        return UNKNOWN  # what pct no longer waits for may go on
+    if any(step.may_go_on() for step in steps):
+        return UNKNOWN  # a task may still be running
     if len(steps) > 1:
         return INCOMPLETE  # what the earlier steps did remains
     (step,) = steps
@@ -2518,18 +2524,20 @@ def run_to_read(node: Node, name: str, arguments: list[str], harmless_exit: int 
 
 def fetch_files(node: Node, paths: list[str]) -> list[str | None]:
     """Return the texts of files on a node, None for those that are not there."""
+    # This file is read last. It proves that /etc/pve is mounted, and that grep's output is whole.
     members = pve_path(".members")
     if node.local:
-        check, *texts = read_texts([members, *paths])
+        *texts, check = read_texts([*paths, members])
     else:
-        arguments = ["-aH", "", members, *paths]
+        arguments = ["-aH", "", *paths, members]
         step = run_to_read(node, "grep", arguments, harmless_exit=2)  # a file is missing
         lines: dict[str, str] = defaultdict(str)
         for path, _, line in (line.partition(":") for line in step.out):
             lines[path] += line + "\n"
-        check, *texts = (lines.get(path) for path in (members, *paths))
+        *texts, check = (lines.get(path) for path in (*paths, members))
     if check is None:
-        raise ApiError(503, f"{pve_path('')} cannot be read on node '{node.name}'")
+        other_cause = "" if node.local else ", or its temporary directory is full"
+        raise ApiError(503, f"{pve_path('')} cannot be read on node '{node.name}'{other_cause}")
     return texts
 
 

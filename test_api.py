@@ -5472,6 +5472,33 @@ def test_a_start_that_fails_under_ha_does_not_hide_why_the_rollback_failed(api):
     assert api.host.changes() == [HA_STOP, "pct rollback 104 old --start 1", HA_START]
 
 
+@table(
+    "fault",
+    {
+        "pct is killed": {"exit_status": -signal.SIGKILL},
+        "pct gives up waiting": {"stderr": "'storage-nas'-locked command timed out - aborting\n"},
+    },
+)
+def test_ha_is_not_asked_to_start_a_container_that_may_still_be_rolling_back(api, fault):
+    api.host.add(104, snapshots=["old"], **RUNNING_UNDER_HA)
+    api.host.inject("rollback", 104, **fault)
+    details = Mentions(f"run on node 'proxmox': {HA_START}")
+    assert_error(change(api, "rollback"), 500, "unknown", details=details)
+    assert api.host.changes() == [HA_STOP, "pct rollback 104 old --start 1"]
+
+
+def test_ha_is_not_asked_to_start_a_container_after_ssh_broke_in_its_rollback(cluster):
+    host = cluster.host
+    host.add(104, node="pve2", snapshots=["old"], **RUNNING_UNDER_HA)
+    host.inject("ssh", "pve2", works=True)
+    host.inject("rollback", 104)  # so that it sets no lock while it is held
+    with host.hold("rollback", 104):
+        details = Mentions(f"run on node 'pve2': {HA_START}")
+        assert_error(change(cluster, "rollback"), 504, "unknown", details=details)
+        host.wait_until_held("rollback", 104)
+    assert host.changes() == [HA_STOP, "pct rollback 104 old --start 1"]
+
+
 def test_ha_is_not_asked_to_start_a_container_that_a_rollback_left_locked(api):
     api.host.add(104, snapshots=["old"], **RUNNING_UNDER_HA)
     api.host.inject("rollback", 104, stderr=IN_USE + "\n", lock="rollback", running=False)
@@ -7422,6 +7449,18 @@ def test_a_connection_that_breaks_during_a_change_is_unknown(cluster, stderr):
     with cluster.host.hold("set", 104):
         assert_error(change(cluster, "set"), 504, "unknown", details=Mentions("pct set 104"))
     wait_until(lambda: cluster.host.config(104)["cores"] == "1")
+
+
+@table("lost", {"in the configuration": ":hostname", "before the first sign of life": "/unix:"})
+@needs("sed")
+def test_a_read_that_is_cut_off_does_not_prove_that_a_container_is_stopped(cluster, lost):
+    """grep exits 2 both for a missing file and for a full temporary directory."""
+    cluster.host.add(104, node="pve2", running=True)
+    grep = f"{shutil.which('grep')} \"$@\" | {shutil.which('sed')} '\\#{lost}#,$d'"
+    write_script(cluster.host.directory / "bin/grep", f"#!/bin/sh\n{grep}\nexit 2\n")
+    error = Mentions("pve2", "temporary directory")
+    assert_error(change(cluster, "stop"), 503, "nothing_done", error=error)
+    assert cluster.host.changes() == []
 
 
 def test_one_failed_read_does_not_fail_a_change_that_has_begun(cluster):
