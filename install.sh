@@ -27,6 +27,7 @@ SETTINGS=$DESTDIR/etc/lxc_autoscale_ml/$NAME.yaml
 LOGROTATE=$DESTDIR/etc/logrotate.d/$NAME
 PVE_DIR=${PVE_DIR:-/etc/pve}
 CERTIFICATE=$PVE_DIR/local/pve-ssl      # this node's own, .pem and .key
+RESTART="$NAME.py --check-config && systemctl restart $NAME"    # advice after an edit
 
 fail() { printf 'install.sh: %s\n' "$*" >&2; exit 1; }
 refuse() { fail "nothing was changed; $*"; }
@@ -68,7 +69,7 @@ To replace that service:
   1. mv $SETTINGS $SETTINGS.flask
   2. sh install.sh, which creates a new configuration with a new API key
   3. copy host, port, limits and keys of at least 16 characters from the old configuration
-  4. systemctl restart $NAME"
+  4. $RESTART"
 
 ### Remove
 
@@ -155,9 +156,10 @@ node=$({ getent ahostsv4 "$node" || getent ahostsv6 "$node" || true; echo "$node
 if exists "$SETTINGS"; then
     echo "Kept $SETTINGS."
     [ "${1:-}" != --tls ] || grep -q '^ *tls_certificate:.*/' "$SETTINGS" ||
-        echo "To enable TLS, add these lines below server:, and then run: systemctl restart $NAME
+        echo "To enable TLS, set these two settings in the section server, replacing their old lines:
   tls_certificate: $CERTIFICATE.pem
-  tls_key: $CERTIFICATE.key"
+  tls_key: $CERTIFICATE.key
+Then run: $RESTART"
 else
     # The key is not an argument of sed, because every user can read the arguments of a command.
     sed -f - "$SOURCE/$NAME.yaml" >"$TMP/settings" <<END
@@ -210,5 +212,6 @@ case "$(sed -n "s/^ *host: *[\"']*//p" "$SETTINGS") $url" in
   curl -sSk --pinnedpubkey 'sha256//$pin' -H \"X-API-Key: \$KEY\" '$url/routes'"
     ;;
 *) echo "The port is open to the network without TLS: anyone who sees the key can destroy containers.
-Set tls_certificate and tls_key, or host: \"127.0.0.1\", in $SETTINGS." ;;
+Set tls_certificate and tls_key, or host: \"127.0.0.1\", in $SETTINGS.
+Then run: $RESTART" ;;
 esac

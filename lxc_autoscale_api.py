@@ -85,7 +85,7 @@ from typing import (
 )
 from urllib.parse import parse_qsl, unquote
 
-VERSION = "1.6.12"
+VERSION = "1.6.13"
 CONFIG_PATH = "/etc/lxc_autoscale_ml/lxc_autoscale_api.yaml"
 SAMPLE_KEY = "your-secret-api-key"
 
@@ -610,6 +610,11 @@ def clone(
     content type `images`). A later guest may have the same id, so read the notes of `/clone/delete`
     before you remove a volume.
 
+    When a clone fails after the copy, Proxmox can remove it but keep its id as an invisible member
+    of its resource pool. A container that you later create with that id belongs to the pool, whose
+    API keys can destroy it. To prevent that, run `pveum pool modify POOL --vms ID --delete 1` on
+    the node, as the error's `details` advises.
+
     The check for free space counts an inactive LVM-thin volume as empty. A template is usually
     inactive until its first full clone; on VE 9, so is a container that has not run since the boot.
 
@@ -620,9 +625,13 @@ def clone(
     Addresses in raw `lxc.net` lines count as static, and `ip` does not replace them. Nor does it
     reliably replace an address that is set inside the guest, where a `.pve-ignore` file can also
     keep Proxmox from writing the new one. The daemon warns of such an address for
-    `ostype: unmanaged`, unless all interfaces have `host-managed=1`, with which Proxmox sets their
-    addresses. It also warns if net0 has `ip=manual`, or is blank (neither `ip` nor `ip6`). A
-    template's blank net0 causes no warning if you send `ip`.
+    `ostype: unmanaged` (usual for OpenWrt), unless all interfaces have `host-managed=1`, with which
+    Proxmox sets their addresses. It also warns if net0 has `ip=manual`, or is blank (neither `ip`
+    nor `ip6`). A template's blank net0 causes no warning if you send `ip`.
+
+    After `pct mount ID`, a clone's copy of its source's Tailscale keys is usually in
+    `/var/lib/lxc/ID/rootfs/var/lib/tailscale`. Remove that directory, and log in again once the
+    clone runs.
 
     The clone of a running container does not get the text of the Notes field in Proxmox's web
     interface.
@@ -918,29 +927,31 @@ def is_on_link(gateway: str, cidr: str) -> bool:
 
 
 starting: dict[IPAddress, int] = {}  # static addresses of the clones that are being started
-BEFORE_START = (
-    "change the clone's address in Proxmox before you start it; with onboot, it starts at boot"
-)
+
+
+def before_start(ct: Container) -> str:
+    at_boot = "; it has onboot, so it starts at the next boot" if ct.conf.flag("onboot") else ""
+    return f"change the clone's address in Proxmox before you start it{at_boot}"
 
 
 def warn_of_shared_address(change: Change, vm_id: int) -> None:
     """Check a clone that stays stopped. Unlike `start_clone`, this adds no claim to `starting`."""
     try:
-        addresses = change.fetch_now(vm_id).static_addresses()
-        if addresses:
+        ct = change.fetch_now(vm_id)
+        if addresses := ct.static_addresses():
             claims = {address: starting.get(address, vm_id) for address in addresses}
             shared, _ = change.read(fetch_conflict, vm_id, claims)
             if shared:
-                change.warn(f"VM {vm_id} shares {shared}; {BEFORE_START}")
+                change.warn(f"VM {vm_id} shares {shared}; {before_start(ct)}")
     except ApiError as error:
         change.warn(f"Could not check whether VM {vm_id} shares an address: {error.message}")
 
 
 def start_clone(change: Change, vm_id: int, force: bool) -> bool:
     """Start a clone and return True, unless one of its static addresses is in use."""
-    addresses = change.fetch_now(vm_id).static_addresses()
+    ct = change.fetch_now(vm_id)
     # Claim the addresses first, so that two simultaneous clones cannot both find them unused.
-    claims = {address: starting.setdefault(address, vm_id) for address in addresses}
+    claims = {address: starting.setdefault(address, vm_id) for address in ct.static_addresses()}
     try:
         shared, is_in_use = "", False
         try:
@@ -951,7 +962,8 @@ def start_clone(change: Change, vm_id: int, force: bool) -> bool:
                 raise
             change.warn(f"Could not check whether VM {vm_id} shares an address: {error.message}")
         if is_in_use and not force:
-            change.warn(f"VM {vm_id} was not started, because it shares {shared}; {BEFORE_START}")
+            cause = f"VM {vm_id} was not started, because it shares {shared}"
+            change.warn(f"{cause}; {before_start(ct)}")
             return False
         if shared:
             change.warn(f"VM {vm_id} shares {shared}; give each container an address of its own")
@@ -1013,10 +1025,12 @@ def delete_clone(change: Change, vm_id: int) -> None:
     the container's id but is not in its configuration also stays. On btrfs, freeing the space takes
     5 to 40 s or more.
 
-    `pvesm free` can remove even a running guest's disk. Use it only for a volume that no guest's
-    configuration names. First wait until no node is creating, copying or moving a disk, because a
-    configuration names the new volume only afterwards. Then `grep -r NAME /etc/pve/nodes` must
-    print nothing. NAME is the part of the volume's id after the last colon or slash.
+    `pvesm free` can remove even a running guest's disk. Use it only for a disk that no guest's
+    configuration names. `pvesm list` also shows backups (`vzdump-…` or `backup/…`); leave those
+    alone, although no configuration names them. First wait until no node is creating, copying or
+    moving a disk, because a configuration names the new volume only afterwards. Then
+    `grep -r NAME /etc/pve/nodes` must print nothing. NAME is the part of the volume's id after the
+    last colon or slash.
     """
     destroy = DESTROY._replace(refusals_if_unchanged=root_disk_refusals(change.ct))
     try:
@@ -2754,7 +2768,8 @@ def show_status(vm_id: int) -> Success[ContainerStatus]:
       It stays below 100 if the node has fewer CPUs than `cpu`, or the container is pinned to fewer.
       One value can be wrong, even 0, when pvestatd or any container on the node starts or stops.
       While a storage is unreachable, each value may cover less than a second, and so be far from
-      the average. According to its changelog, pve-manager 9.2.22 corrects that measurement.
+      the average; disable that storage until it is back. According to its changelog, pve-manager
+      9.2.22 corrects that measurement.
     - As in Proxmox, disk traffic is counted again for each stacked device, such as the layers of
       LVM-thin. On ZFS, writes and most reads are not counted.
     - After a rollback has shrunk the root disk, `disk_used` is null until the next report. A shrink
@@ -5118,7 +5133,9 @@ such an upgrade or downgrade.
 
 Clones, snapshots, rollbacks and deletions share three quarters of `proxmox.max_commands`. If that
 many hang, the next such change gets 503. Hanging commands delay a start, stop or scaling request by
-up to 30 s. If very many hang, that request can get 503.
+up to 30 s. If very many hang, that request can get 503. At most six SSH logins to one node are
+under way at once. A request that waits longer than `proxmox.read_timeout_seconds` for its first
+login gets 503.
 
 While a change is queued, somebody may replace its container by another with the same id. The daemon
 notices that by the MAC addresses, and refuses the change. It cannot tell two containers apart if
@@ -5825,7 +5842,9 @@ def build_roles(document: Document, settings: AuthenticationConfig) -> dict[str,
             if roles.setdefault(key, role) != role:
                 document.reject(name, "lists a key that also has another role")
     if settings.enabled and all(role.is_read_only for role in roles.values()):
-        document.reject("authentication.api_key", "is missing; create one: openssl rand -hex 32")
+        create = "to create a key, run: openssl rand -hex 32"
+        credential = "a key from LoadCredential= cannot be checked until the service is started"
+        document.reject("authentication.api_key", f"is missing ({credential}); {create}")
     return roles
 
 
@@ -5908,6 +5927,7 @@ PLAIN_IN_BRACKETS = re.compile(
 )
 EXPECTED_VALUE = "expected a string or a [list, of, strings]; the value may need quotes"
 ONE_LINE = "a [list] must be on the same line as its key, or have a line `- item` for each item"
+TWO_VALUES = "the setting above this list item already has a value; use either [brackets] or dashes"
 YAML_KEY = re.compile(r"""(\w[\w./-]*|"[^"\\]+"|'[^']+') *:(?= |$)""", re.ASCII)
 HEX = "[0-9A-Fa-f]"
 YAML_ESCAPE = re.compile(rf"\\(?:x({HEX}{{2}})|u({HEX}{{4}})|U({HEX}{{8}})|(.))")
@@ -5989,6 +6009,8 @@ def load_yaml(text: str) -> Document:
         previous = at
         try:
             if content == "-" or content.startswith("- "):
+                if not open_list and key_indent is not None and indent >= key_indent:
+                    raise ValueError(TWO_VALUES)
                 if not open_list or indent < (key_indent or 0) or item_indent not in (None, indent):
                     raise ValueError("this list item belongs to no setting; check its indentation")
                 item_indent = indent

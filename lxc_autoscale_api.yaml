@@ -26,7 +26,8 @@ authentication:
   enabled: true
   # The API key, at least 16 characters. Generate one with: openssl rand -hex 32
   # To keep it out of this file, remove api_key and api_keys, run systemctl edit lxc_autoscale_api,
-  # enter [Service] and LoadCredential=api_key:/some/file, and restart.
+  # enter [Service] and LoadCredential=api_key:/some/file, and restart. Also restart whenever you
+  # change that file: after a reload, the old key may still work.
   api_key: "your-secret-api-key"
   # Additional API keys, for example during a key rotation.
   api_keys: []

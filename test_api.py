@@ -1581,7 +1581,7 @@ STATIC_NET = {"ip": "192.0.2.21/24", "gw": "192.0.2.1"}
         ),
         "address in use and start false": (
             STATIC, {"start": False}, False, STATIC_NET,
-            Mentions("192.0.2.21", "VM 104 (running)", "in Proxmox before you start", "onboot"),
+            Mentions("192.0.2.21", "VM 104 (running)", "in Proxmox before you start"),
         ),
         "new address and start false": (
             STATIC, {"start": False, "ip": "192.0.2.22/24"}, False,
@@ -1759,10 +1759,18 @@ def test_one_warning_names_a_few_owners_of_an_address_and_a_running_one_first(
 ):
     api.host.add_many(stopped, net0=static_net("192.0.2.21"))
     api.host.add_many(running, running=True, net0=static_net("192.0.2.21"))
-    remarks = ["not started", "onboot"] if running else []
+    remarks = ["not started"] if running else []
     warning = Mentions(f"shares 192.0.2.21 with {owners};", *remarks)
     data = STOPPED_CLONE if running else STARTED_CLONE
     assert_success(change(api, "clone"), CLONED, warned([warning], data))
+
+
+@pytest.mark.parametrize("starts", [None, False])
+@pytest.mark.parametrize("onboot", [1, 0, None])
+def test_only_a_clone_with_onboot_is_said_to_start_at_boot(api, starts, onboot):
+    api.host.add(104, onboot=onboot, **STATIC)
+    (warning,) = change(api, "clone", start=starts).body["data"]["warnings"]
+    assert ("boot" in warning) == bool(onboot)
 
 
 def test_the_warning_names_all_shared_addresses_and_no_other(api):
@@ -8304,6 +8312,9 @@ def test_a_no_break_space_in_a_wrong_line_is_named(check_config, line, is_named)
         "tab after the colon": ("  max_cores:\t4", [4], "has a tab"),
         "list without brackets": ("  protected: 100, 101", [4], "[brackets]"),
         "no space after the colon": ("  protected:[100]", [4], "then a space"),
+        "an item below []": ("  protected: []\n    - 100\n  - 101", [5, 6], "already has a value"),
+        "an item below a section": ("  - 100", [4], "indentation"),
+        "an item left of its setting": ("  protected: []\n- 100", [5], "indentation"),
         "section in braces": ("server: {}", [4], "braces"),
     },
 )
@@ -8418,6 +8429,12 @@ def test_the_key_may_be_a_systemd_credential(check_config, tmp_path, text, key):
     (tmp_path / "api_key").write_text(KEY_A + "\n")
     result = check_config(text)
     assert accepted_keys(result) == [fingerprint(key)]
+
+
+def test_a_missing_key_may_be_the_credential_of_a_stopped_service(check_config):
+    result = check_config("server:\n  port: 5000\n")
+    error = Mentions("api_key is missing", "LoadCredential=", "openssl rand")
+    assert (refused_lines(result), result.stderr) == ([1], error)
 
 
 # The command line
@@ -11010,6 +11027,21 @@ def test_the_tls_option_only_advises_if_a_configuration_exists(installer):
     output = installer.install_files("--tls")
     assert f"  tls_certificate: {installer.directory}/pve/local/pve-ssl.pem\n" in output
     assert installer.files() == before
+
+
+def test_the_advice_on_tls_works_for_the_file_that_the_installer_creates(installer, check_config):
+    installer.edit(f"{NAME}.yaml", 'host: "127.0.0.1"', 'host: "0.0.0.0"')
+    restart = f"Then run: {NAME}.py --check-config && systemctl restart {NAME}\n"
+    assert installer.succeed().endswith(restart), "the port is open without TLS"
+    (installer.directory / "pve/local").mkdir(parents=True)
+    make_certificate(installer.directory / "pve/local", "pve-ssl")
+    output = installer.install_files("--tls")
+    assert output == Mentions("replacing", restart)
+    text = installer.files()[CONFIG_FILE]
+    for line, name in re.findall(r"(?m)^(  (tls_\w+): .*)", output):
+        text = text.replace(f'  {name}: ""', line)
+    assert text.count("pve-ssl.") == 2
+    assert check_config(text).returncode == 0
 
 
 CREDENTIAL = "[Service]\nLoadCredential=api_key:/etc/key\n"
