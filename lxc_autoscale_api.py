@@ -1006,10 +1006,12 @@ def fetch_activity(ct: Container) -> str:
     # These come first: what starts a container may end just after a look has found it down.
     calls = {each.route.call for each in operations.unfinished() if each.vm_id == ct.vm_id}
     ha = ha_state(ct.vm_id)
-    if fetch_container(ct.node, ct.vm_id).runs:
+    now = fetch_container(ct.node, ct.vm_id)
+    lock = now.conf.lock or ct.conf.lock  # it may have migrated meanwhile
+    if now.runs:
         return "running"
-    if ct.conf.lock in RESTARTING_LOCKS:
-        return f"down for a {ct.conf.lock} task, which may start it again"
+    if lock in RESTARTING_LOCKS:
+        return f"down for a {lock} task, which may start it again"
     if ha and ha.wanted == "started":
         return "down, but Proxmox HA wants it started"
     if calls & {start_container, reboot_container, roll_back}:
@@ -1392,10 +1394,13 @@ class Change:
 
     def may_have_cloned(self) -> bool:
         """Unless pct clone got past its checks, a container with the new id is somebody else's."""
-        return any(
-            step.command is CLONE and not re.search(NOT_CLONED, step.error or "")
-            for step in self.steps
-        )
+        for step in self.steps:
+            if step.command is CLONE:
+                # A create or a restore holds the file lock of its id. A clone's task also takes
+                # that lock, but has printed something by then.
+                refusals = NOT_CLONED if step.out else any_of(NOT_CLONED, CONFIG_LOCK)
+                return not re.search(refusals, step.error or "")
+        return False
 
     def fetch_remains(self) -> Containers:
         """Return the containers that its commands may have changed; none if they cannot be read."""
@@ -1465,8 +1470,8 @@ def how_to_delete_half_made(ct: Container) -> str:
     """If it were only unlocked, it could start at boot, with its source's address."""
     unprotect = f"pct set {ct.vm_id} --protection 0; " if ct.conf.flag("protection") else ""
     return (
-        f"If VM {ct.vm_id} then still has the lock create, it is half-made, so delete it on node"
-        f" '{ct.node.name}' (pct unlock {ct.vm_id}; {unprotect}pct destroy {ct.vm_id})."
+        f"If VM {ct.vm_id} keeps the lock create without a task, it is half-made, so delete it on"
+        f" node '{ct.node.name}' (pct unlock {ct.vm_id}; {unprotect}pct destroy {ct.vm_id})."
     )
 
 
@@ -2146,6 +2151,7 @@ ID_REFUSED = any_of(
 )
 SOURCE_REFUSED = any_of(r"^CT is locked \(", MIGRATED)  # a clone checks that only at its beginning
 NOT_CLONED = any_of(SOURCE_REFUSED, ID_REFUSED)
+CONFIG_LOCK = r"^can't lock file '[^']*/pve-config-"
 MIGRATION_LOCK = r"^can't lock file '[^']*/pve-migrate-"  # a replication holds it, too
 NO_WORKER = "start(ing)? worker failed"  # pct could not fork its task (PVE::RESTEnvironment)
 NO_PID = "unable to get PID for CT|pid fd$"  # after a start: the container ran, and has exited
@@ -5785,8 +5791,8 @@ def find_warnings(path: str, document: Document, new: Config) -> Iterator[str]:
         yield f"{place}: {warning}; write [] if that is intended"
     if not new.authentication.enabled:
         place = f"{path}:{document.lines['authentication.enabled']}"
-        address = f"{new.server.address}, port {new.server.port}"
-        yield f"{place}: authentication is off: anyone who reaches {address} can destroy containers"
+        danger = "anyone who reaches the port can destroy containers"
+        yield f"{place}: with this setting, authentication is off: {danger}"
     for key in new.roles:
         if re.search(r"\$[{(]|\{\{.+\}\}|^\$\w+$|^%\w+%$|^<.*>$", key):
             warning = "looks like a variable or a placeholder, but that very text is the key"
@@ -5927,7 +5933,7 @@ PLAIN_IN_BRACKETS = re.compile(
 )
 EXPECTED_VALUE = "expected a string or a [list, of, strings]; the value may need quotes"
 ONE_LINE = "a [list] must be on the same line as its key, or have a line `- item` for each item"
-TWO_VALUES = "the setting above this list item already has a value; use either [brackets] or dashes"
+HAS_A_VALUE = "this list item belongs to no setting; the one above already has a value, such as []"
 YAML_KEY = re.compile(r"""(\w[\w./-]*|"[^"\\]+"|'[^']+') *:(?= |$)""", re.ASCII)
 HEX = "[0-9A-Fa-f]"
 YAML_ESCAPE = re.compile(rf"\\(?:x({HEX}{{2}})|u({HEX}{{4}})|U({HEX}{{8}})|(.))")
@@ -6010,7 +6016,7 @@ def load_yaml(text: str) -> Document:
         try:
             if content == "-" or content.startswith("- "):
                 if not open_list and key_indent is not None and indent >= key_indent:
-                    raise ValueError(TWO_VALUES)
+                    raise ValueError(HAS_A_VALUE)
                 if not open_list or indent < (key_indent or 0) or item_indent not in (None, indent):
                     raise ValueError("this list item belongs to no setting; check its indentation")
                 item_indent = indent

@@ -1724,6 +1724,20 @@ def test_an_address_is_in_use_if_the_start_of_the_source_is_queued_behind_its_cl
     assert_success(response, CLONED, warned([Mentions("not started", "VM 104")], STOPPED_CLONE))
 
 
+@table("migrates", {"a backup begins": False, "a migration ends": True})
+def test_an_owners_lock_counts_before_and_after_the_look_at_its_node(cluster, migrates):
+    host = cluster.host
+    add_template_and_owner(host, node="pve2", lock="migrate" if migrates else None)
+    with host.hold("ssh", "pve2"):
+        request = cluster.background(change, cluster, "clone")
+        host.wait_until_held("ssh", "pve2")
+        if migrates:
+            host.migrate(106, "pve4")
+        else:
+            host.add(106, node="pve2", net0=STATIC["net0"], lock="backup")
+    assert_success(request.result(), CLONED, warned([Mentions("VM 106 (down")], STOPPED_CLONE))
+
+
 def test_an_owner_on_a_node_that_the_daemon_does_not_manage_may_be_running(start):
     api = start(nodes=NODES, proxmox={"cluster": "off"})
     add_template_and_owner(api.host, node="pve2")
@@ -2210,6 +2224,24 @@ def test_a_simultaneous_clone_of_the_same_source_with_the_same_id_is_left_alone(
     assert not re.search("pct (unlock|destroy)", response.body["details"])
 
 
+@table(
+    "stdout, outcome, fields",
+    {
+        "somebody creates a container with that id": ("", "nothing_done", {}),
+        "the clone's own task waits": (
+            "create full clone of mountpoint rootfs\n", "incomplete", {"data": STOPPED_CLONE}
+        ),
+    },
+)  # fmt: skip
+def test_the_new_id_is_not_the_clone_if_its_file_lock_was_never_free(api, stdout, outcome, fields):
+    api.host.add(104)
+    stderr = "can't lock file '/run/lock/lxc/pve-config-105.lock' - got timeout\n"
+    api.host.inject("clone", 104, stdout=stdout, stderr=stderr)
+    response = clone_and_meanwhile(api, lambda: api.host.add(105, lock="create"))
+    assert_error(response, 409, outcome, details=TEXT, **fields)
+    assert ("pct destroy 105" in response.body["details"]) == bool(fields)
+
+
 @table("protection", {"unprotected": None, "protected": 1})
 def test_the_advice_for_a_half_made_clone_deletes_it(api, protection):
     api.host.add(104)
@@ -2218,7 +2250,7 @@ def test_the_advice_for_a_half_made_clone_deletes_it(api, protection):
         api, lambda: api.host.add(105, lock="create", protection=protection)
     )
     unprotect = "pct set 105 --protection 0; " if protection else ""
-    details = Mentions("still has the lock create", f"(pct unlock 105; {unprotect}pct destroy 105)")
+    details = Mentions("keeps the lock create", f"(pct unlock 105; {unprotect}pct destroy 105)")
     assert_error(response, 500, "unknown", details=details, data=STOPPED_CLONE)
     assert response.body["details"].endswith("'proxmox': pct unlock 104")
 
@@ -8238,7 +8270,7 @@ def test_an_address_that_the_file_has_given_up_gets_no_more_connections(api, new
 
 def test_check_config_warns_if_authentication_is_off(check_config):
     result = check_config("server:\n  port: 5002\nauthentication:\n  enabled: false\n")
-    warning = Mentions("warning: FILE:4: authentication is off", "0.0.0.0, port 5002")
+    warning = Mentions("warning: FILE:4: ", "authentication is off")
     assert (result.returncode, result.stdout, result.stderr) == (0, "FILE: ok\n", warning)
 
 
