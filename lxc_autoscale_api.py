@@ -593,11 +593,11 @@ def clone(
     address of the other IP version is removed. `full` copies a template's disks instead of linking
     them. If a failed clone may remain, the error has its id in `data.vm_id`.
 
-    An address is in use if another container has it and is running or may be only briefly down: it
-    is locked for a backup, migration or rollback, HA wants it started, or this daemon has yet to
-    finish a start, reboot or rollback of it. A container counts as running if its node cannot be
-    reached or is hidden by `proxmox.cluster: off`. The daemon does not notice somebody else's
-    reboot, or a start at boot that is yet to come.
+    An address is in use if its owner is running or only briefly down. An owner counts as briefly
+    down while it is locked for a backup, migration or rollback, while HA wants it started, and
+    while this daemon has an unfinished start, reboot or rollback for it. It counts as running if
+    its node cannot be reached or is hidden by `proxmox.cluster: off`. The daemon does not notice
+    somebody else's reboot, or a start at boot that is yet to come.
 
     While HA is about to start, stop or move the source, a clone gets 409, because its lock would
     drive the source into the HA state `error`. A source in `freeze` or `error` can be cloned.
@@ -929,7 +929,7 @@ def is_on_link(gateway: str, cidr: str) -> bool:
 starting: dict[IPAddress, int] = {}  # static addresses of the clones that are being started
 
 
-def before_start(ct: Container) -> str:
+def address_advice(ct: Container) -> str:
     at_boot = "; it has onboot, so it starts at the next boot" if ct.conf.flag("onboot") else ""
     return f"change the clone's address in Proxmox before you start it{at_boot}"
 
@@ -942,7 +942,7 @@ def warn_of_shared_address(change: Change, vm_id: int) -> None:
             claims = {address: starting.get(address, vm_id) for address in addresses}
             shared, _ = change.read(fetch_conflict, vm_id, claims)
             if shared:
-                change.warn(f"VM {vm_id} shares {shared}; {before_start(ct)}")
+                change.warn(f"VM {vm_id} shares {shared}; {address_advice(ct)}")
     except ApiError as error:
         change.warn(f"Could not check whether VM {vm_id} shares an address: {error.message}")
 
@@ -963,7 +963,7 @@ def start_clone(change: Change, vm_id: int, force: bool) -> bool:
             change.warn(f"Could not check whether VM {vm_id} shares an address: {error.message}")
         if is_in_use and not force:
             cause = f"VM {vm_id} was not started, because it shares {shared}"
-            change.warn(f"{cause}; {before_start(ct)}")
+            change.warn(f"{cause}; {address_advice(ct)}")
             return False
         if shared:
             change.warn(f"VM {vm_id} shares {shared}; give each container an address of its own")
@@ -1003,11 +1003,11 @@ def fetch_activity(ct: Container) -> str:
     """Return why a container's addresses count as in use, or "" if it stays stopped."""
     if ct.node.name not in [node.name for node in cluster().managed_nodes()]:
         return "on a node that this daemon does not manage, and may be running"
-    # These come first: what starts a container may end just after a look has found it down.
+    # Read the queue before the container. Otherwise a reboot could end unnoticed between the two.
     calls = {each.route.call for each in operations.unfinished() if each.vm_id == ct.vm_id}
     ha = ha_state(ct.vm_id)
     now = fetch_container(ct.node, ct.vm_id)
-    lock = now.conf.lock or ct.conf.lock  # it may have migrated meanwhile
+    lock = now.conf.lock or ct.conf.lock  # after a migration, its old node has no configuration
     if now.runs:
         return "running"
     if lock in RESTARTING_LOCKS:
@@ -1467,7 +1467,7 @@ class Change:
 
 
 def how_to_delete_half_made(ct: Container) -> str:
-    """If it were only unlocked, it could start at boot, with its source's address."""
+    """A half-made clone that is only unlocked can start at boot, with its source's address."""
     unprotect = f"pct set {ct.vm_id} --protection 0; " if ct.conf.flag("protection") else ""
     return (
         f"If VM {ct.vm_id} keeps the lock create without a task, it is half-made, so delete it on"
@@ -2149,7 +2149,8 @@ ID_REFUSED = any_of(
     r"(CT|VM) \d+ already exists",
     r"^guest ID \d+ (was used before|is .* of the next-id range)$",  # with next-id: enforce=1
 )
-SOURCE_REFUSED = any_of(r"^CT is locked \(", MIGRATED)  # a clone checks that only at its beginning
+# pct clone checks its source's lock only before it creates anything (clone_vm in PVE::API2::LXC).
+SOURCE_REFUSED = any_of(r"^CT is locked \(", MIGRATED)
 NOT_CLONED = any_of(SOURCE_REFUSED, ID_REFUSED)
 CONFIG_LOCK = r"^can't lock file '[^']*/pve-config-"
 MIGRATION_LOCK = r"^can't lock file '[^']*/pve-migrate-"  # a replication holds it, too
@@ -2449,7 +2450,10 @@ def output_file() -> BinaryIO:
 def execute(
     argv: list[str], timeout: int | None, after_login: Callable[[], None] | None = None
 ) -> Output:
-    """Start a process and wait for it. Only a read has a timeout: a change is never killed."""
+    """Start a process and wait for it. Only a read has a timeout: a change is never killed.
+
+    For ssh, `after_login` is called once it has logged in, has exited, or has taken LOGIN_SECONDS.
+    """
     hung[:] = [process for process in hung if process.poll() is None]
     if any(process.args == argv for process in hung):
         raise NotStarted("An earlier call of the same command is still hanging")
@@ -2544,7 +2548,7 @@ def run_to_read(node: Node, name: str, arguments: list[str], harmless_exit: int 
 
 def fetch_files(node: Node, paths: list[str]) -> list[str | None]:
     """Return the texts of files on a node, None for those that are not there."""
-    # This file is read last. It proves that /etc/pve is mounted, and that grep's output is whole.
+    # .members is read last. It proves that /etc/pve is mounted, and that grep's output is whole.
     members = pve_path(".members")
     if node.local:
         *texts, check = read_texts([*paths, members])
@@ -6151,7 +6155,7 @@ def reload(path: str) -> None:
         try:
             new = read_config(path)
             if (new.server.address, new.server.port) != (config.server.address, config.server.port):
-                new = for_old_address(config, new)
+                new = hold_back_weaker_settings(config, new)
             apply_config(new)
             log.info("reloaded %s", path)
             log_config_warnings()
@@ -6164,7 +6168,7 @@ def reload(path: str) -> None:
         notify("READY=1")
 
 
-def for_old_address(old: Config, new: Config) -> Config:
+def hold_back_weaker_settings(old: Config, new: Config) -> Config:
     """Return a new configuration without what would loosen access to the address in use.
 
     Only a restart moves the daemon, and what is safe on 127.0.0.1 may not be safe on the network.
