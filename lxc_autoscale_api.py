@@ -595,9 +595,10 @@ def clone(
 
     An address is in use if its owner is running or only briefly down. An owner counts as briefly
     down while it is locked for a backup, migration or rollback, while HA wants it started, and
-    while this daemon has an unfinished start, reboot or rollback for it. It counts as running if
-    its node cannot be reached or is hidden by `proxmox.cluster: off`. The daemon does not notice
-    somebody else's reboot, or a start at boot that is yet to come.
+    while this daemon has an unfinished start, reboot or rollback for it. So does the source, if it
+    ran when this clone began. An owner counts as running if its node cannot be reached or is hidden
+    by `proxmox.cluster: off`. The daemon does not notice somebody else's reboot, or a start at boot
+    that is yet to come.
 
     While HA is about to start, stop or move the source, a clone gets 409, because its lock would
     drive the source into the HA state `error`. A source in `freeze` or `error` can be cloned.
@@ -860,6 +861,17 @@ def snapshot_if_running(change: Change) -> Iterator[str | None]:
         except ApiError as error:
             change.warn(error.message)
             change.repairs.append(f"pct delsnapshot {change.vm_id} {name}")
+        warn_if_source_has_stopped(change)
+
+
+def warn_if_source_has_stopped(change: Change) -> None:
+    vm_id = change.vm_id
+    try:
+        if not change.fetch_now(vm_id).runs:
+            cause = "perhaps in a reboot, which cannot finish under a clone's lock"
+            change.warn(f"The source VM {vm_id} has stopped, {cause}; start it if it should run")
+    except ApiError as error:
+        change.warn(f"Could not check whether the source VM {vm_id} still runs: {error.message}")
 
 
 def warn_of_inherited_settings(change: Change, clone_id: int, ip: str) -> None:
@@ -940,7 +952,7 @@ def warn_of_shared_address(change: Change, vm_id: int) -> None:
         ct = change.fetch_now(vm_id)
         if addresses := ct.static_addresses():
             claims = {address: starting.get(address, vm_id) for address in addresses}
-            shared, _ = change.read(fetch_conflict, vm_id, claims)
+            shared, _ = change.read(fetch_conflict, vm_id, claims, change.ct)
             if shared:
                 change.warn(f"VM {vm_id} shares {shared}; {address_advice(ct)}")
     except ApiError as error:
@@ -956,7 +968,7 @@ def start_clone(change: Change, vm_id: int, force: bool) -> bool:
         shared, is_in_use = "", False
         try:
             if claims:
-                shared, is_in_use = change.read(fetch_conflict, vm_id, claims)
+                shared, is_in_use = change.read(fetch_conflict, vm_id, claims, change.ct)
         except ApiError as error:
             if not force:
                 raise
@@ -975,7 +987,9 @@ def start_clone(change: Change, vm_id: int, force: bool) -> bool:
                 del starting[address]
 
 
-def fetch_conflict(own_id: int, claims: dict[IPAddress, int]) -> tuple[str, bool]:
+def fetch_conflict(
+    own_id: int, claims: dict[IPAddress, int], source: Container
+) -> tuple[str, bool]:
     """Return which addresses a clone shares with whom, and whether one of them may be in use."""
     shared = {address for address, other in claims.items() if other != own_id}
     active = {claims[address]: "starting" for address in shared}  # ids and states
@@ -987,7 +1001,7 @@ def fetch_conflict(own_id: int, claims: dict[IPAddress, int]) -> tuple[str, bool
         shared |= common
         owners.add(other.vm_id)
         try:  # one active owner is enough, and each look may take an SSH login
-            if not active and (state := fetch_activity(other)):
+            if not active and (state := fetch_activity(other, source)):
                 active[other.vm_id] = state
         except ApiError:
             active[other.vm_id] = "unreachable, and may be running"
@@ -999,7 +1013,7 @@ def fetch_conflict(own_id: int, claims: dict[IPAddress, int]) -> tuple[str, bool
     return (text if shared else ""), bool(active)
 
 
-def fetch_activity(ct: Container) -> str:
+def fetch_activity(ct: Container, source: Container) -> str:
     """Return why a container's addresses count as in use, or "" if it stays stopped."""
     if ct.node.name not in [node.name for node in cluster().managed_nodes()]:
         return "on a node that this daemon does not manage, and may be running"
@@ -1016,6 +1030,8 @@ def fetch_activity(ct: Container) -> str:
         return "down, but Proxmox HA wants it started"
     if calls & {start_container, reboot_container, roll_back}:
         return "down, but another change may start it"
+    if ct.vm_id == source.vm_id and source.runs:
+        return "down, but it ran when the clone began"
     return ""
 
 
@@ -1436,7 +1452,8 @@ class Change:
         }
         locked, deletions = [], []
         for vm_id, ct in now.items():
-            if ct.conf.lock in own_locks - {self.before[vm_id].conf.lock}:
+            is_being_restored = vm_id == self.vm_id and ct.conf.lock == "create"
+            if ct.conf.lock in own_locks - {self.before[vm_id].conf.lock} and not is_being_restored:
                 locked.append(ct)
             for name in ct.snapshots().keys() - self.before[vm_id].snapshots().keys():
                 if name.startswith(TEMPORARY_SNAPSHOT):
@@ -2145,7 +2162,10 @@ STORAGE_REFUSAL = any_of(
 )
 MIGRATED = r"^Configuration file '[^']*' does not exist$"  # pct had waited for a migration
 OTHER_TASK = any_of(r"^CT is locked \((backup|migrate)\)$", MIGRATED)
+# If two nodes create the same id at once, both find it free, and pmxcfs refuses the second file.
+ID_TAKEN = r"^close \(rename\) atomic file '[^']*/lxc/(\d+)\.conf' failed: File exists$"
 ID_REFUSED = any_of(
+    ID_TAKEN,
     r"(CT|VM) \d+ already exists",
     r"^guest ID \d+ (was used before|is .* of the next-id range)$",  # with next-id: enforce=1
 )
@@ -2373,6 +2393,8 @@ def explain(step: Step) -> ApiError:
         )
     if re.search("not allowed for linked clones$|^Linked clone feature", message):
         message += "; set the parameter full to true, which copies the disks"
+    if taken := re.search(ID_TAKEN, message):
+        message = f"The id {taken[1]} was taken by another node at the same moment"
     return ApiError(status, message, step.printed)
 
 

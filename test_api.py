@@ -1724,6 +1724,66 @@ def test_an_address_is_in_use_if_the_start_of_the_source_is_queued_behind_its_cl
     assert_success(response, CLONED, warned([Mentions("not started", "VM 104")], STOPPED_CLONE))
 
 
+SOURCE_HAS_STOPPED = Mentions("source VM 104 has stopped", "start it")
+SOURCE_RAN = Mentions("192.0.2.21", "VM 104 (down", "ran when the clone began")
+
+
+@pytest.mark.parametrize("node", ["pve1", "pve2"])
+@table(
+    "parameters, warnings, data",
+    {
+        "its address": ({}, [SOURCE_RAN], STOPPED_CLONE),
+        "start false": ({"start": False}, [SOURCE_RAN], STOPPED_CLONE),
+        "start true": ({"start": True}, [SOURCE_RAN], STARTED_CLONE),
+        "another address": ({"ip": "192.0.2.22/24"}, [], STARTED_CLONE),
+    },
+)
+def test_a_source_that_stops_during_the_copy_is_a_warning_and_keeps_its_address(
+    cluster, node, parameters, warnings, data
+):
+    host = cluster.host
+    host.add(104, node=node, **STATIC)
+    response = clone_and_meanwhile(cluster, lambda: host.set_running(104, False), **parameters)
+    assert_success(response, CLONED, warned([SOURCE_HAS_STOPPED, *warnings], data))
+    assert (host.is_running(104), host.is_running(105)) == (False, data["started"])
+
+
+def test_an_address_that_the_source_has_given_up_is_free(api):
+    api.host.add(104, **STATIC)
+    path = api.host.config_path(104)
+    with api.host.hold("set", 105):
+        request = api.background(change, api, "clone", ip="192.0.2.21/24")
+        api.host.wait_until_held("set", 105)
+        write_file(path, path.read_text().replace("192.0.2.21", "192.0.2.22"))
+        api.host.set_running(104, False)
+    assert_success(request.result(), CLONED, STARTED_CLONE)
+
+
+def test_a_running_source_does_not_keep_the_address_of_a_stopped_container_in_use(api):
+    api.host.add(104, running=True)
+    api.host.add(106, net0=STATIC["net0"])
+    response = change(api, "clone", ip="192.0.2.21/24", gateway="192.0.2.1")
+    assert_success(response, CLONED, warned([Mentions("stopped VM 106")], STARTED_CLONE))
+
+
+def test_a_failed_clone_also_says_that_its_source_has_stopped(api):
+    api.host.add(104, running=True)
+    api.host.inject("clone", 104, stderr="unexpected state change\n", running=False)
+    assert_error(change(api, "clone"), 409, "incomplete", details=SOURCE_HAS_STOPPED)
+
+
+def test_a_clone_succeeds_if_the_state_of_its_source_cannot_be_read_afterwards(start):
+    api = start(constants={"OUTAGE_SECONDS": 0})
+    api.host.add(104, running=True)
+    with api.host.hold("delsnapshot", 104):
+        request = api.background(change, api, "clone")
+        api.host.wait_until_held("delsnapshot", 104)
+        (api.host.cgroup(104) / "pids.current").unlink()
+        (api.host.cgroup(104) / "pids.current").mkdir()  # reading it fails
+    warning = Mentions("could not check", "source VM 104", "cannot be read")
+    assert_success(request.result(), CLONED, warned([warning], STARTED_CLONE))
+
+
 @table("migrates", {"a backup begins": False, "a migration ends": True})
 def test_an_owners_lock_counts_before_and_after_the_look_at_its_node(cluster, migrates):
     host = cluster.host
@@ -2240,6 +2300,28 @@ def test_the_new_id_is_not_the_clone_if_its_file_lock_was_never_free(api, stdout
     response = clone_and_meanwhile(api, lambda: api.host.add(105, lock="create"))
     assert_error(response, 409, outcome, details=TEXT, **fields)
     assert ("pct destroy 105" in response.body["details"]) == bool(fields)
+
+
+ID_TAKEN = "close (rename) atomic file '/etc/pve/nodes/pve1/lxc/105.conf' failed: File exists"
+
+
+@table("running", {"a stopped source": False, "a running source": True})
+def test_an_id_that_another_node_takes_at_the_same_moment_is_not_the_clone(cluster, running):
+    host = cluster.host
+    host.add(104, running=running)
+    host.inject("clone", 104, stderr=ID_TAKEN + "\n")
+    response = clone_and_meanwhile(cluster, lambda: host.add(105, node="pve2", lock="create"))
+    error = Mentions("id 105 was taken")
+    assert_error(response, 409, "nothing_done", error=error, details=ID_TAKEN)
+
+
+def test_a_source_that_somebody_restores_is_not_called_half_made(api):
+    api.host.add(104)
+    stderr = "can't lock file '/run/lock/lxc/pve-config-104.lock' - got timeout\n"
+    api.host.inject("clone", 104, stderr=stderr, lock="create")
+    response = change(api, "clone")
+    assert_error(response, 409, "incomplete", details=Mentions("locked (create)"))
+    assert not re.search("pct (unlock|destroy)", response.body["details"])
 
 
 @table("protection", {"unprotected": None, "protected": 1})
@@ -10219,6 +10301,9 @@ NEAR_MISSES = {
     "CLONE": [
         ("CT 105 already exists on node 'a'", "volume 'vm-105-disk-0' already exists"),
         ("guest ID 105 was used before", "clone failed: guest ID 105 was used before"),
+        (ID_TAKEN, f"clone failed: {ID_TAKEN}"),
+        (ID_TAKEN, ID_TAKEN.replace("File exists", "Input/output error")),
+        (ID_TAKEN, ID_TAKEN.replace("nodes/pve1/lxc/105.conf", "firewall/105.fw")),
     ],
     "DESTROY": [(LINKED_CLONE, f"{LINKED_CLONE}s")],
     "SET_LIVE": [(NO_PID, "unable to get memory usage"), ("open /proc/7 pid fd", "pid fd closed")],
