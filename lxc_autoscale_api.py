@@ -101,6 +101,7 @@ MAX_OPERATIONS = 1000  # in each history, and that may wait without a client
 MAX_QUEUE = 100  # operations that may run or wait for one container
 SPARE_COMMANDS = 16  # beyond proxmox.max_commands, if that many commands hang
 MAX_LOGINS = 6  # SSH logins under way to one node; its sshd drops some beyond 10 (MaxStartups)
+MAX_STATUS_READS = 4  # of one node at once, so that they leave some of the logins for changes
 MAX_LOG_LINES = 20000  # log lines that wait to be written
 MIN_AVAILABLE = 4 << 20  # bytes below which a file system is full; an overflow leaves up to 1 MB
 MIN_ROOM_MB = 5  # a lowered memory limit must leave this for program code; Redis hung with 2 MB
@@ -601,7 +602,8 @@ def clone(
     that is yet to come.
 
     While HA is about to start, stop or move the source, a clone gets 409, because its lock would
-    drive the source into the HA state `error`. A source in `freeze` or `error` can be cloned.
+    drive the source into the HA state `error`. A source in `freeze` or `error` can be cloned. So
+    can one that HA's manager has not listed yet, if it is in the state that its resource asks for.
 
     A clone that would fit can get 409 just after a deletion, if the target compresses data, or if
     the source's usage includes zeros, deleted data (LVM-thin) or the padding of small files (ZFS).
@@ -1235,7 +1237,11 @@ def refuse_if_ha_is_about_to_act(ct: Container) -> None:
     ha = ha_state(ct.vm_id)
     if not ha or ha.state in ("freeze", "error"):  # in these, HA leaves the container alone
         return
-    if not ha.rests_in("started" if ct.runs else "stopped"):
+    state = "started" if ct.runs else "stopped"
+    # While HA is disarmed or down, its manager does not list a new resource, and confirms nothing.
+    if not ha.state and ha.wanted == state and not ha.has_request:
+        return
+    if not ha.rests_in(state):
         ct.refuse_if_locked()  # a backup may keep it down
         message = f"Proxmox HA is about to start, stop or move VM {ct.vm_id}; retry afterwards"
         raise ApiError(409, message)
@@ -2731,6 +2737,9 @@ def check_health() -> Annotated[Response, Health]:
         return last_health[1]
 
 
+status_reads: dict[str, threading.Semaphore] = {}  # by the name of a node
+
+
 @Endpoint("GET", "/resource/node/status", for_pool_keys="all")
 def show_node(node_name: str) -> Success[NodeStatus]:
     """Show a node's load, memory and disk usage."""
@@ -2739,7 +2748,13 @@ def show_node(node_name: str) -> Success[NodeStatus]:
         raise ApiError(404, f"Node '{node_name}' does not exist; the nodes are: {', '.join(nodes)}")
     node = nodes[node_name]
     files = [MEMINFO, "/proc/loadavg", "/proc/uptime", "/proc/stat"]
-    texts = fetch_files(node, [*files, "/usr/share/perl5/PVE/pvecfg.pm"])
+    semaphore = status_reads.setdefault(node_name, threading.Semaphore(MAX_STATUS_READS))
+    if not semaphore.acquire(timeout=config.proxmox.read_timeout_seconds):
+        raise ApiError(503, f"Too many requests are waiting for the status of node '{node_name}'")
+    try:
+        texts = fetch_files(node, [*files, "/usr/share/perl5/PVE/pvecfg.pm"])
+    finally:
+        semaphore.release()
     return Success(f"Retrieved status for node '{node_name}'", node_status(node, *texts))
 
 
@@ -3455,7 +3470,7 @@ class HAState(NamedTuple):
     """What Proxmox HA is doing with a container."""
 
     wanted: Literal["started", "stopped"]
-    state: str  # of the service in HA's manager
+    state: str  # of the service in HA's manager; empty until that has listed it
     has_request: bool  # a request, such as one to stop it, waits for the manager's next round
     has_started: bool  # a start has worked; the state is `started` before the first attempt
 
@@ -5166,8 +5181,8 @@ such an upgrade or downgrade.
 Clones, snapshots, rollbacks and deletions share three quarters of `proxmox.max_commands`. If that
 many hang, the next such change gets 503. Hanging commands delay a start, stop or scaling request by
 up to 30 s. If very many hang, that request can get 503. At most six SSH logins to one node are
-under way at once. A request that waits longer than `proxmox.read_timeout_seconds` for its first
-login gets 503.
+under way at once, and at most four reads of its status. A request that waits longer than
+`proxmox.read_timeout_seconds` for its first login gets 503.
 
 While a change is queued, somebody may replace its container by another with the same id. The daemon
 notices that by the MAC addresses, and refuses the change. It cannot tell two containers apart if

@@ -5483,6 +5483,25 @@ def test_a_source_that_ha_leaves_alone_can_be_cloned(api, source):
     assert_success(change(api, "clone"), CLONED, STARTED_CLONE)
 
 
+@table(
+    "wanted, running, command, status",
+    {
+        "started and running": ("started", True, "", 200),
+        "stopped and down": ("stopped", False, "", 200),
+        "HA will start it": ("started", False, "", 409),
+        "HA will stop it": ("stopped", True, "", 409),
+        "a shutdown was requested": ("started", True, "stop ct:104 60\n", 409),
+    },
+)
+def test_a_source_that_ha_has_not_listed_must_be_in_its_wanted_state(
+    api, wanted, running, command, status
+):
+    api.host.add(104, running=running)
+    write_file(api.host.pve / "ha/resources.cfg", f"ct: 104\n\tstate {wanted}\n")
+    write_file(api.host.pve / "ha/crm_commands", command)
+    assert (change(api, "clone").status, api.host.exists(105)) == (status, status == 200)
+
+
 def test_a_source_under_ha_can_be_cloned_as_soon_as_it_is_stopped(api):
     api.host.add(104, **RUNNING_UNDER_HA)
     assert change(api, "stop").status == 200
@@ -7638,6 +7657,39 @@ def test_at_most_six_logins_to_one_node_are_under_way(start):
     assert [request.result().status for request in requests] == [200] * 8
 
 
+def test_status_reads_of_one_node_leave_logins_for_changes(start):
+    api = start_cluster(start)
+    api.host.add(104, node="pve2", running=True)
+    with api.host.hold("ssh", "pve2"):
+        path = "/resource/node/status?node_name=pve2"
+        requests = [api.background(api.get, path) for _ in range(7)]
+        wait_until(lambda: metrics(api)["api_requests_in_progress"] == 8 and count_logins(api) >= 4)
+        assert api.get("/resource/node/status?node_name=pve4").status == 200
+        assert count_logins(api) == 4
+        requests.append(api.background(change, api, "stop"))
+        wait_until(lambda: count_logins(api) == 5)
+    assert [request.result().status for request in requests] == [200] * 8
+
+
+def test_a_status_read_waits_for_the_others_only_until_its_timeout(start):
+    api = start_cluster(start)
+    path = "/resource/node/status?node_name=pve2"
+    with api.host.hold("ssh", "pve2"):
+        for _ in range(4):
+            api.background(api.get, path)
+        wait_until(lambda: count_logins(api) == 4)
+        reload_with(api, proxmox={"read_timeout_seconds": 1})
+        assert_error(api.get(path), 503, error=Mentions("too many", "pve2"))
+        assert count_logins(api) == 4
+
+
+def test_status_reads_that_have_failed_hold_up_no_others(start):
+    api = start_cluster(start)
+    api.host.inject("ssh", "pve2", stderr=NO_ROUTE + "\n")
+    for _ in range(5):
+        assert_error(api.get("/resource/node/status?node_name=pve2"), 503, details=NO_ROUTE)
+
+
 def test_a_command_that_has_logged_in_holds_up_no_other(start):
     api = start_cluster(start)
     api.host.add_many(range(200, 207), node="pve2")
@@ -7652,9 +7704,9 @@ def test_a_command_that_has_logged_in_holds_up_no_other(start):
 
 def test_a_login_that_hangs_does_not_hold_up_others_for_good(start):
     api = start_cluster(start, login_seconds=0.1)
+    api.host.add_many(range(200, 207), node="pve2")
     with api.host.hold("ssh", "pve2"):
-        path = "/resource/node/status?node_name=pve2"
-        requests = [api.background(api.get, path) for _ in range(7)]
+        requests = [api.background(change, api, "set", vm_id) for vm_id in range(200, 207)]
         wait_until(lambda: count_logins(api) == 7)
     assert [request.result().status for request in requests] == [200] * 7
 
@@ -7673,10 +7725,10 @@ def test_a_login_that_has_failed_is_no_longer_under_way(start, can_start):
 
 def test_a_read_waits_for_its_login_only_until_its_timeout(start):
     api = start_cluster(start)
-    api.host.add(104, node="pve2")
+    api.host.add_many([104, *range(200, 206)], node="pve2")
     with api.host.hold("ssh", "pve2"):
-        for _ in range(6):
-            api.background(api.get, "/resource/node/status?node_name=pve2")
+        for vm_id in range(200, 206):
+            api.background(change, api, "set", vm_id)
         wait_until(lambda: count_logins(api) == 6)
         reload_with(api, proxmox={"read_timeout_seconds": 1})
         assert_error(change(api, "set"), 503, "nothing_done", error=Mentions("logins", "pve2"))
