@@ -95,6 +95,7 @@ MIN_ID, MAX_ID = 100, 999999  # of a container
 MAX_HEAD = 32768  # bytes of a request line and its headers
 MAX_BODY = 65536  # bytes of a body
 MAX_CONFIG = 1 << 20  # bytes of the configuration file
+MAX_TABLE = 1 << 20  # bytes of a table in /proc/PID/net; the kernel takes quadratic time for it
 MAX_DETAILS = 4000  # characters of a command's output in a response
 MAX_CLIENTS = 5000  # clients that the rate limiter counts one by one
 MAX_OPERATIONS = 1000  # in each history, and that may wait without a client
@@ -2827,6 +2828,8 @@ def show_status(vm_id: int) -> Success[ContainerStatus]:
     - `pressure` is a moving average of the percentage of time in which a task stalled. Without CPU
       pressure, more cores do not help. Pressure stays high for a while after a shortage.
     - `addresses` starts with the one at which others reach it, and is empty until there is one.
+      It is null if a table that the daemon reads in the container's `/proc/PID/net` exceeds 1 MB,
+      as with about 7,000 routes or more.
     - `last_backup` comes from this node's log, and is null if the last backup failed or is running.
       After a migration, it is null or old until the next backup. A clone with the id and name of a
       deleted container shows that container's backup.
@@ -2844,7 +2847,8 @@ def status_of(observation: Observation, pool: str | None) -> ContainerStatus:
     uptime = usage.uptime
     addresses: list[str] | None = [] if runs is False else None
     if runs and ct.node.local and (pid := init_of(ct.vm_id)):
-        addresses = addresses_of(pid, conf.network_options("name"), ct.static_addresses())
+        with suppress(FileTooLarge):  # a router's tables would stall the whole list
+            addresses = addresses_of(pid, conf.network_options("name"), ct.static_addresses())
         uptime = uptime_of(pid)
     share, cpus = usage.cpu_share, observation.cpu_limit()
     # The report's number of CPUs may predate a scaling, and ignores cpulimit if cores is set.
@@ -3593,21 +3597,27 @@ def in_time(read: Callable[..., T]) -> Callable[..., T]:
     return read_in_time
 
 
-def read_text(path: str) -> str | None:
+class FileTooLarge(Exception):
+    """A file has more bytes than its reader's limit."""
+
+
+def read_text(path: str, limit: float = math.inf) -> str | None:
     """Return a file's text, or None if it does not exist. This is much faster than open()."""
     try:
         fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
         try:
-            chunks = []
+            data = bytearray()
             while chunk := os.read(fd, 65536):
-                chunks.append(chunk)
+                data += chunk
+                if len(data) > limit:
+                    raise FileTooLarge(path)
         finally:
             os.close(fd)
     except OSError as error:
         if error.errno in NOT_THERE:
             return None
         raise
-    return b"".join(chunks).decode("utf-8", "replace")
+    return data.decode("utf-8", "replace")
 
 
 @in_time
@@ -4082,7 +4092,7 @@ def init_of(vm_id: int) -> int | None:
     """Return the host's pid of a container's init, once that runs."""
     inside = f"{cgroup(vm_id)}/ns"
     # systemd moves itself into init.scope. Others stay, or move as OpenRC and Docker do.
-    for group in ("init.scope", ".", "openrc", "init"):
+    for group in ("init.scope", ".", "openrc", "rc.init", "init"):
         pids = (read_text(f"{inside}/{group}/cgroup.procs") or "").split()
         for pid in pids[:100]:  # init is among the first
             if name := name_if_pid_1(read_text(f"/proc/{pid}/status")):
@@ -4113,12 +4123,6 @@ def uptime_of(pid: int) -> int | None:
     return int(time.clock_gettime(time.CLOCK_BOOTTIME) - ticks / os.sysconf("SC_CLK_TCK"))
 
 
-class KernelRoute(NamedTuple):
-    mask: int  # like the network, in the CPU's byte order
-    network: int
-    interface: str
-
-
 class Address(NamedTuple):
     ip: IPAddress
     interface: str
@@ -4133,15 +4137,14 @@ def addresses_of(pid: int, configured: list[str], static: set[IPAddress]) -> lis
     (a bridge or VLAN inside the container), has an address. Among the addresses of an interface,
     the `static` one from the configuration comes before stray leases and floating addresses.
     """
-    trie = read_text(f"/proc/{pid}/net/fib_trie")
+    trie = read_text(f"/proc/{pid}/net/fib_trie", MAX_TABLE)
     if not trie:
         return None
-    table = read_text(f"/proc/{pid}/net/route") or ""
+    table = read_text(f"/proc/{pid}/net/route", MAX_TABLE) or ""
     rows = re.findall(r"(?m)^(\S+)\t(\w{8})\t(?:\w+\t){5}(\w{8})", table)
-    routes = [KernelRoute(int(mask, 16), int(net, 16), name) for name, net, mask in rows]
-    routes.sort(key=lambda route: -bin(route.mask).count("1"))  # the longest prefix first
-    default = next((route.interface for route in routes if not route.mask), None)
-    default = default or ipv6_default_interface(pid)
+    # Of several routes to one network, the first counts, because it has the lowest metric.
+    routes = {(int(network, 16), int(mask, 16)): name for name, network, mask in reversed(rows)}
+    default = routes.get((0, 0)) or ipv6_default_interface(pid)
     found = ipv4_addresses(trie, routes) + ipv6_addresses(pid)
     found = [each for each in found if not (each.ip.is_loopback or each.ip.is_link_local)]
     if not any(each.interface in [*configured, default] for each in found):
@@ -4159,20 +4162,23 @@ def addresses_of(pid: int, configured: list[str], static: set[IPAddress]) -> lis
     return list(dict.fromkeys(str(each.ip) for each in found))
 
 
-def ipv4_addresses(trie: str, routes: list[KernelRoute]) -> list[Address]:
-    """fib_trie does not name the interface of an address, so take that of its route."""
+def ipv4_addresses(trie: str, routes: dict[tuple[int, int], str]) -> list[Address]:
+    """fib_trie does not name the interface of an address, so take that of its route.
+
+    `routes` has the interface for each network and mask, which are in the CPU's byte order.
+    """
+    masks = sorted({mask for _, mask in routes}, reverse=True)  # the longest prefix first
     addresses = []
     for text in re.findall(r"\|-- (\S+)\n +/32 host LOCAL", trie.partition("Local:")[2]):
         ip = parse_ip(text)
         value = int.from_bytes(ip.packed, sys.byteorder)
-        matching = (route for route in routes if value & route.mask == route.network)
-        route = next(matching, KernelRoute(0, 0, ""))
-        addresses.append(Address(ip, route.interface, is_weak=not route.mask))
+        mask = next((mask for mask in masks if (value & mask, mask) in routes), 0)
+        addresses.append(Address(ip, routes.get((value & mask, mask), ""), is_weak=not mask))
     return addresses
 
 
 def ipv6_default_interface(pid: int) -> str | None:
-    table = read_text(f"/proc/{pid}/net/ipv6_route") or ""
+    table = read_text(f"/proc/{pid}/net/ipv6_route", MAX_TABLE) or ""
     interfaces = re.findall(r"(?m)^0{32} 00 .* (\S+)$", table)
     return next((name for name in interfaces if name != "lo"), None)  # lo has the reject route
 
@@ -4180,7 +4186,7 @@ def ipv6_default_interface(pid: int) -> str | None:
 def ipv6_addresses(pid: int) -> list[Address]:
     temporary, dad_failed, deprecated, tentative = 0x01, 0x08, 0x20, 0x40  # linux/if_addr.h
     addresses = []
-    table = read_text(f"/proc/{pid}/net/if_inet6") or ""
+    table = read_text(f"/proc/{pid}/net/if_inet6", MAX_TABLE) or ""
     for digits, flags, interface in re.findall(r"(?m)^(\w{32}) \w+ \w+ 00 (\w+) +(\S+)$", table):
         if not int(flags, 16) & (dad_failed | tentative):
             is_weak = bool(int(flags, 16) & (temporary | deprecated))

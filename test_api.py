@@ -354,6 +354,7 @@ def fingerprint(key):
 # The released values of the limits, which other tests make smaller or larger
 
 LIMITS = {
+    "MAX_TABLE": 1 << 20,
     "MAX_CLIENTS": 5000,
     "MAX_OPERATIONS": 1000,
     "MAX_LOG_LINES": 20000,
@@ -8988,7 +8989,16 @@ def add_with_init(host, pid, cgroup="init.scope", **settings):
     (directory / "cgroup.procs").write_text(f"{os.getpid()}\n{pid}\n")
 
 
-@table("cgroup", {"systemd": "init.scope", "busybox": ".", "OpenRC": "openrc", "Docker": "init"})
+@table(
+    "cgroup",
+    {
+        "systemd": "init.scope",
+        "busybox": ".",
+        "OpenRC": "openrc",
+        "OpenRC with rc.init": "rc.init",
+        "Docker": "init",
+    },
+)
 def test_the_address_of_the_default_route_comes_first(api, init_pid, cgroup):
     add_with_init(api.host, init_pid, cgroup)
     addresses = get_data(api, "/resource/vm/status?vm_id=104")["addresses"]
@@ -9032,6 +9042,53 @@ def test_the_interface_of_the_default_route_need_not_be_configured(
     network.ip("route replace default via 198.51.100.1")
     addresses = get_data(api, "/resource/vm/status?vm_id=104")["addresses"]
     assert addresses == ["198.51.100.7", "172.17.0.1", "172.17.0.9"]
+
+
+@table(
+    "route, first",
+    {
+        "a longer prefix": ("172.17.0.8/29 dev eth0", ["192.0.2.7", "172.17.0.9"]),
+        "a shorter prefix": ("172.16.0.0/12 dev eth0", ["192.0.2.7", "172.17.0.1"]),
+        "a higher metric": ("192.0.2.0/24 dev docker0 metric 9", ["192.0.2.7", "172.17.0.1"]),
+    },
+)
+def test_an_address_belongs_to_the_interface_of_its_best_route(
+    api, network, init_pid, route, first
+):
+    network.ip(f"route add {route}")
+    add_with_init(api.host, init_pid, net0="name=eth0,ip=192.0.2.7/24")
+    assert get_data(api, "/resource/vm/status?vm_id=104")["addresses"][:2] == first
+
+
+@table(
+    "name, line, count",
+    {
+        "routes to one network": ("route", "route add 10.0.0.0/8 dev eth0 metric {}", 100),
+        "another routing table": ("fib_trie", "route add 10.0.{}.0/24 dev eth0 table 9", 250),
+        "IPv6 routes": ("ipv6_route", "route add 2001:db8:{}::/48 dev eth0", 100),
+        "IPv6 addresses": ("if_inet6", "address add 2001:db8::{}/64 dev eth0 nodad", 250),
+    },
+)
+def test_a_container_with_a_large_table_has_no_addresses(
+    start, network, init_pid, name, line, count
+):
+    limit = 10000
+    api = start(constants={"MAX_TABLE": limit})
+    if name == "ipv6_route":  # that table is read only without a default route for IPv4
+        network.ip("route delete default")
+    add_with_init(api.host, init_pid)
+    assert get_data(api, "/resource/vm/list")[0]["addresses"][0] == "192.0.2.7"
+    network.ip(*map(line.format, range(1, count)))
+    assert len(Path(f"/proc/{init_pid}/net/{name}").read_bytes()) > limit
+    (row,) = get_data(api, "/resource/vm/list")
+    assert (row["addresses"], row["uptime"] is None) == (None, False)
+
+
+def test_a_file_may_have_as_many_bytes_as_the_limit(tmp_path):
+    (tmp_path / "table").write_text("éé", "utf-8")
+    assert module.read_text(str(tmp_path / "table"), 4) == "éé"
+    with pytest.raises(module.FileTooLarge):
+        module.read_text(str(tmp_path / "table"), 3)
 
 
 def test_uptime_is_the_age_of_the_containers_init(api, request):
