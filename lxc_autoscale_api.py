@@ -4468,7 +4468,12 @@ def handle_request(request: Request) -> Response:
     if not limits.enabled or not request.is_rate_limited or is_open_scrape:
         return authenticate_and_dispatch(request, is_protected)
     limit, window = limits.max_requests_per_minute, limits.time_window_seconds
-    quota = rate_limiter.admit(counted_as(request.client), limit, window, time.monotonic())
+    # Scrapes have a count of their own, so that pollers on the same host cannot silence the alerts.
+    own, other = request_limiter, scrape_limiter
+    if request.path == "/metrics":
+        own, other = other, own
+    client, now = counted_as(request.client), time.monotonic()
+    quota = own.admit(client, limit, window, now)
     headers = {
         "X-RateLimit-Limit": str(limit),
         "X-RateLimit-Remaining": str(quota.remaining),
@@ -4476,6 +4481,8 @@ def handle_request(request: Request) -> Response:
     }
     if quota.is_admitted:
         response = authenticate_and_dispatch(request, is_protected)
+        if response.status == 401:  # a guess goes into both counts, even if the other one is full
+            other.admit(client, sys.maxsize, window, now)
     else:
         metrics.count(Metric.RATE_LIMITED)
         wait = max(1, math.ceil(quota.reset_seconds))
@@ -4541,7 +4548,7 @@ class RateLimiter:
             return Quota(is_admitted, max(0, limit - len(times)), times[excess] + window - now)
 
 
-rate_limiter = RateLimiter()
+request_limiter, scrape_limiter = RateLimiter(), RateLimiter()
 
 
 @lru_cache(maxsize=1000)

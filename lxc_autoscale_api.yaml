@@ -44,7 +44,8 @@ pool_keys:
 
 rate_limiting:
   # Whether requests are rate limited. Requests over 127.0.0.1 and ::1 never are, nor is an open
-  # /metrics. Requests with a wrong key count, so that keys cannot be guessed quickly.
+  # /metrics. A /metrics that needs a key has the same limit, but a count of its own. A request
+  # with a wrong or missing key goes into both counts, so that keys cannot be guessed quickly.
   enabled: true
   # Number of requests that one IPv4 address or IPv6 /64 may send within time_window_seconds.
   max_requests_per_minute: 120

@@ -4588,6 +4588,46 @@ def test_who_counts_as_one_client_behind_a_proxy(start, first, header, second, s
     api.wait_for_log(f" {first} GET /routes 200 ", "access_log")
 
 
+def start_with_protected_metrics(start):
+    limits = {"max_requests_per_minute": 2, "time_window_seconds": 3600}
+    return start(authentication={"metrics": "key"}, rate_limiting=limits)
+
+
+on_both_counts = table(
+    "path, other_path", {"polls": ("/routes", "/metrics"), "scrapes": ("/metrics", "/routes")}
+)
+
+
+@on_both_counts
+def test_scrapes_and_other_requests_are_counted_separately(start, path, other_path):
+    api = start_with_protected_metrics(start)
+    responses = [get_as(api, "192.0.2.7", each) for each in [path] * 3 + [other_path] * 3]
+    remaining = [(each.status, each.headers["X-RateLimit-Remaining"]) for each in responses]
+    assert remaining == [(200, "1"), (200, "0"), (429, "0")] * 2
+
+
+@on_both_counts
+def test_a_wrong_key_goes_into_both_counts(start, path, other_path):
+    api = start_with_protected_metrics(start)
+    assert [get_as(api, "192.0.2.7", path, "wrong").status for _ in range(2)] == [401, 401]
+    for key in "wrong", KEY:
+        assert [get_as(api, "192.0.2.7", each, key).status for each in (path, other_path)] == [
+            429
+        ] * 2
+    assert get_as(api, "192.0.2.8", other_path).status == 200
+
+
+@on_both_counts
+def test_a_wrong_key_also_goes_into_a_count_that_is_full(start, path, other_path):
+    """Otherwise a client could fill the counts in turn, and guess twice as fast."""
+    api = start_with_protected_metrics(start)
+    assert [get_as(api, "192.0.2.7", other_path).status for _ in range(2)] == [200, 200]
+    assert [get_as(api, "192.0.2.7", path, "wrong").status for _ in range(3)] == [401, 401, 429]
+    limits = {"max_requests_per_minute": 5, "time_window_seconds": 3600}
+    reload_with(api, authentication={"metrics": "key"}, rate_limiting=limits)
+    assert [get_as(api, "192.0.2.7", other_path).status for _ in range(2)] == [200, 429]
+
+
 def test_x_forwarded_for_overrules_x_real_ip(api):
     """A proxy that sets only X-Forwarded-For passes on an X-Real-IP that the client made up."""
     api.get("/routes", headers={"X-Real-IP": "192.0.2.1", "X-Forwarded-For": "192.0.2.2"})
