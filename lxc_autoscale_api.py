@@ -85,7 +85,7 @@ from typing import (
 )
 from urllib.parse import parse_qsl, unquote
 
-VERSION = "1.6.13"
+VERSION = "1.6.14"
 CONFIG_PATH = "/etc/lxc_autoscale_ml/lxc_autoscale_api.yaml"
 SAMPLE_KEY = "your-secret-api-key"
 
@@ -254,7 +254,18 @@ Resource = Literal["cpu", "ram", "storage"]
 
 @dataclass
 class Endpoint:
-    """Registers a function for a path. The function's parameters are those of the request."""
+    """Registers a function for a path.
+
+    The function's arguments are the request's parameters, and its docstring and return type go into
+    /openapi.json. If it changes a container, it takes `change` and `vm_id` first, returns None, and
+    needs a `success` message, such as "Started VM {vm_id}". A scaling endpoint also needs `scales`.
+    A pool key can call an endpoint only with the `vm_id` of a container in its resource pool;
+    `PoolAccess` says how to allow more.
+
+    To change a setting, use SET_LIVE if the container runs and pct applies that setting to it at
+    once, as with memory, swap, cpulimit, cpuunits and net0. Use SET only if pct merely writes the
+    configuration, as with cores: SET takes an unchanged configuration as proof of nothing_done.
+    """
 
     method: Literal["GET", "POST", "DELETE"]
     path: str
@@ -392,6 +403,11 @@ def grow_disk(
 
     With `current_size` (0 means none), a repeated request gets 409 once the disk has grown.
     Adding more than the storage has free succeeds with a warning, except on thick LVM.
+
+    The errors `disk is already at specified size` and `unable to shrink disk size` mean that the
+    disk is larger than its `size=`. If you grew it while a `rootfs` change was pending, run
+    `pct rescan --vmid ID`. After an interrupted resize, run `pct resize ID DISK +1G`, which also
+    grows the file system.
     """
     if change.ct.conf.flag("template"):  # pct would grow its read-only volume, and then fail
         raise ApiError(409, f"VM {vm_id} is a template, whose disks cannot grow")
@@ -478,6 +494,8 @@ def roll_back(change: Change, vm_id: int, snapshot_name: str) -> None:
     (`lxc.environment.runtime` on VE 9) and raw lines, which may hold secrets. Restoring the line of
     a shrunken disk with `pct set` does not grow it, and only makes `size=` wrong. On ZFS, a grown
     disk stays large if the snapshot was taken before VE 9; `pct df ID` shows the real size.
+
+    Rolling back a running container needs VE 7.3 or later.
 
     Under HA, the daemon stops a running container before it asks Proxmox for the rollback. So the
     container is restarted even if Proxmox then refuses, for example because a storage is offline,

@@ -9548,12 +9548,23 @@ HEALTHY = {
     "oom_kills_total": "3+0",
     "pressure_memory_waiting_seconds_total": "0+29",
 }
+JUST_STARTED = {"up": "0+0x410 1+0"}  # nine minutes ago
+RESTART = " 0+26x5"  # and six minutes of work
 TROUBLES = {
     "healthy": ({}, None),
     "spare": ({"up": "0+0", "onboot": "0+0"}, None),
     "down": ({"up": "0+0"}, "LxcContainerDown"),
     "saving": ({"up": "0+0", 'locked{lock="backup"}': "_x360 1+0"}, None),  # for the last hour
     "stuck": ({"up": "0+0", 'locked{lock="rollback"}': "_x360 1+0"}, "LxcContainerDown"),
+    "copying": ({"up": "0+0", 'locked{lock="create"}': "_x360 1+0"}, None),
+    "crashing": (
+        {"cpu_seconds_total": f"0+26x380{RESTART * 5} 0+26"},
+        "LxcContainerKeepsRestarting",
+    ),
+    "rebooted": ({"cpu_seconds_total": f"0+26x380{RESTART * 4} 0+26"}, None),
+    "tested": ({"cpu_seconds_total": f"0+26x380{RESTART * 5} 0+26", "onboot": "0+0"}, None),
+    "started": ({**JUST_STARTED, "oom_kills_total": "_x411 0+0"}, None),
+    "starved": ({**JUST_STARTED, "oom_kills_total": "_x411 5+0"}, "LxcContainerOutOfMemory"),
     "busy": ({"cpu_seconds_total": "0+28"}, "LxcContainerAtCpuLimit"),
     "old": ({"oldest_snapshot_timestamp_seconds": f"-{31 * 86400}+0"}, "LxcSnapshotForgotten"),
     "full": ({'mountpoint_available_bytes{disk="mp0"}': "14+0"}, "LxcMountPointFull"),
@@ -9582,11 +9593,17 @@ def test_the_readmes_alerts_name_the_containers_that_are_in_trouble(tmp_path):
             ]
         if alert:
             firing.append({"labels": f'{{alertname="{alert}",name="{name}"}}', "value": 1})
-    for vm_id, name in (100, "healthy"), ("unknown", ""):
+    for vm_id, values in {
+        100: "0+1x430",
+        "unknown": "0+1x430",
+        101: "_x415 9+0x15",  # a first burst
+        102: "9+0x404 stale 9+0x25",  # old failures, and a failed scrape 15 minutes ago
+    }.items():
         labels = f'instance="pve:5000",container_id="{vm_id}",reason="failed"'
         series += [
-            {"series": f"lxc_autoscale_scaling_failures_total{{{labels}}}", "values": "0+1x430"}
+            {"series": f"lxc_autoscale_scaling_failures_total{{{labels}}}", "values": values}
         ]
+    for name in "healthy", "spare", "":
         named = f',name="{name}"' if name else ""
         firing.append({"labels": f'{{alertname="LxcScalingFails"{named}}}', "value": 1})
     series = [  # two jobs scrape the same node
