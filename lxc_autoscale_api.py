@@ -264,7 +264,8 @@ class Endpoint:
 
     To change a setting, use SET_LIVE if the container runs and pct applies that setting to it at
     once, as with memory, swap, cpulimit, cpuunits and net0. Use SET only if pct merely writes the
-    configuration, as with cores: SET takes an unchanged configuration as proof of nothing_done.
+    configuration, as with cores or a stopped container, because SET takes an unchanged
+    configuration as proof of nothing_done.
     """
 
     method: Literal["GET", "POST", "DELETE"]
@@ -615,10 +616,10 @@ def clone(
 
     An address is in use if its owner is running or only briefly down. An owner counts as briefly
     down while it is locked for a backup, migration or rollback, while HA wants it started, and
-    while this daemon has an unfinished start, reboot or rollback for it. So does the source, if it
-    ran when this clone began. An owner counts as running if its node cannot be reached or is hidden
-    by `proxmox.cluster: off`. The daemon does not notice somebody else's reboot, or a start at boot
-    that is yet to come.
+    while this daemon has an unfinished start, reboot or rollback for it. It counts as running if
+    its node cannot be reached or is hidden by `proxmox.cluster: off`. The source's addresses are
+    also in use if it ran when this clone began. Apart from that, the daemon does not notice
+    somebody else's reboot, or a start at boot that is yet to come.
 
     While HA is about to start, stop or move the source, a clone gets 409, because its lock would
     drive the source into the HA state `error`. A source in `freeze` or `error` can be cloned. So
