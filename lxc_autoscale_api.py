@@ -95,7 +95,7 @@ MIN_ID, MAX_ID = 100, 999999  # of a container
 MAX_HEAD = 32768  # bytes of a request line and its headers
 MAX_BODY = 65536  # bytes of a body
 MAX_CONFIG = 1 << 20  # bytes of the configuration file
-MAX_TABLE = 1 << 20  # bytes of a table in /proc/PID/net; the kernel takes quadratic time for it
+MAX_TABLE = 1 << 20  # bytes of a table in /proc/PID/net; reading one takes quadratic time
 MAX_DETAILS = 4000  # characters of a command's output in a response
 MAX_CLIENTS = 5000  # clients that the rate limiter counts one by one
 MAX_OPERATIONS = 1000  # in each history, and that may wait without a client
@@ -622,8 +622,8 @@ def clone(
     somebody else's reboot, or a start at boot that is yet to come.
 
     While HA is about to start, stop or move the source, a clone gets 409, because its lock would
-    drive the source into the HA state `error`. A source in `freeze` or `error` can be cloned. So
-    can one that HA's manager has not listed yet, if it is in the state that its resource asks for.
+    drive the source into the HA state `error`. A source in `freeze` or `error` can be cloned. A
+    source that HA's manager has not listed yet can be cloned if it is in its requested HA state.
 
     A clone that would fit can get 409 just after a deletion, if the target compresses data, or if
     the source's usage includes zeros, deleted data (LVM-thin) or the padding of small files (ZFS).
@@ -1257,11 +1257,11 @@ def refuse_if_ha_is_about_to_act(ct: Container) -> None:
     ha = ha_state(ct.vm_id)
     if not ha or ha.state in ("freeze", "error"):  # in these, HA leaves the container alone
         return
-    state = "started" if ct.runs else "stopped"
+    actual = "started" if ct.runs else "stopped"
     # While HA is disarmed or down, its manager does not list a new resource, and confirms nothing.
-    if not ha.state and ha.wanted == state and not ha.has_request:
+    if not ha.state and ha.wanted == actual and not ha.has_request:
         return
-    if not ha.rests_in(state):
+    if not ha.rests_in(actual):
         ct.refuse_if_locked()  # a backup may keep it down
         message = f"Proxmox HA is about to start, stop or move VM {ct.vm_id}; retry afterwards"
         raise ApiError(409, message)
@@ -3493,7 +3493,7 @@ class HAState(NamedTuple):
     """What Proxmox HA is doing with a container."""
 
     wanted: Literal["started", "stopped"]
-    state: str  # of the service in HA's manager; empty until that has listed it
+    state: str  # of the service in HA's manager; empty if the manager does not list it
     has_request: bool  # a request, such as one to stop it, waits for the manager's next round
     has_started: bool  # a start has worked; the state is `started` before the first attempt
 
@@ -4161,7 +4161,7 @@ def addresses_of(pid: int, configured: list[str], static: set[IPAddress]) -> lis
         return None
     table = read_text(f"/proc/{pid}/net/route", MAX_TABLE) or ""
     rows = re.findall(r"(?m)^(\S+)\t(\w{8})\t(?:\w+\t){5}(\w{8})", table)
-    # Of several routes to one network, the first counts, because it has the lowest metric.
+    # The rows are reversed so that a network's first route, which has the lowest metric, wins.
     routes = {(int(network, 16), int(mask, 16)): name for name, network, mask in reversed(rows)}
     default = routes.get((0, 0)) or ipv6_default_interface(pid)
     found = ipv4_addresses(trie, routes) + ipv6_addresses(pid)
@@ -4500,7 +4500,7 @@ def handle_request(request: Request) -> Response:
     }
     if quota.is_admitted:
         response = authenticate_and_dispatch(request, is_protected)
-        if response.status == 401:  # a guess goes into both counts, even if the other one is full
+        if response.status == 401:  # a wrong key goes into both counts, even into a full one
             other.admit(client, sys.maxsize, window, now)
     else:
         metrics.count(Metric.RATE_LIMITED)

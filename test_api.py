@@ -4611,9 +4611,8 @@ def test_a_wrong_key_goes_into_both_counts(start, path, other_path):
     api = start_with_protected_metrics(start)
     assert [get_as(api, "192.0.2.7", path, "wrong").status for _ in range(2)] == [401, 401]
     for key in "wrong", KEY:
-        assert [get_as(api, "192.0.2.7", each, key).status for each in (path, other_path)] == [
-            429
-        ] * 2
+        assert get_as(api, "192.0.2.7", path, key).status == 429
+        assert get_as(api, "192.0.2.7", other_path, key).status == 429
     assert get_as(api, "192.0.2.8", other_path).status == 200
 
 
