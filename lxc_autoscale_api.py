@@ -1488,14 +1488,20 @@ class Change:
             with suppress(ApiError):
                 if vm_id != self.vm_id and not ct.text and (pool := pools_to_show().get(vm_id)):
                     deletions.append(f"pveum pool modify {pool} --vms {vm_id} --delete 1")
-        failed = [step.command for step in self.steps if step.error is not None]
+        failed = {step.command: step for step in self.steps if step.error is not None}
         sentences = []
         if CLONE in failed and self.may_have_cloned():
             (clone_id,) = self.before.keys() - {self.vm_id}
-            sentences.append(f"The storage may be too full, and {stray_volumes(clone_id)}.")
-        if now and not locked:  # only a deletion works on volumes without leaving its lock
-            failed = [command for command in failed if command.name == DESTROY.name]
-        sentences += [command.aftermath for command in failed]
+            step = failed[CLONE]
+            is_cut_off = step.may_go_on() or re.search(INTERRUPTED, step.last_line)
+            cause = "The copy may be unfinished" if is_cut_off else "The storage may be too full"
+            sentences.append(f"{cause}, and {stray_volumes(clone_id)}.")
+        for command in failed:
+            # Only a deletion works on volumes without leaving its lock.
+            if locked or not now or command.name == DESTROY.name:
+                sentences.append(command.aftermath)
+        if not now and any(command.locks for command in failed):
+            sentences.append(f"{may_stay_locked(self.vm_id)}.")
         if locked:
             sentences.append(
                 f"Wait until pvenode task list --source active on node '{self.node.name}' shows no"
@@ -1521,6 +1527,12 @@ def how_to_delete_half_made(ct: Container) -> str:
 def stray_volumes(clone_id: int) -> str:
     """pct adds a volume to a clone's configuration only after it has copied the data."""
     return f"the clone may have left a volume with the id {clone_id} that no container shows"
+
+
+def may_stay_locked(vm_id: int) -> str:
+    """This does not advise pct unlock, because the command may still be running."""
+    repair = "Troubleshooting in the README has the repair"
+    return f"VM {vm_id} may stay locked, and then cannot start ({repair})"
 
 
 # The queue of operations: when a change begins, and who waits for it
@@ -2127,6 +2139,7 @@ def wait_for_other_process(operation: Operation) -> Result:
     if operation.clone_id:
         body["data"] = Cloned(vm_id=operation.clone_id, started=False)
         body["error"] += f"; {stray_volumes(operation.clone_id)}"
+    body["error"] += f"; {may_stay_locked(operation.vm_id)}"
     return Result(500, body)
 
 
@@ -2205,6 +2218,7 @@ NO_PID = "unable to get PID for CT|pid fd$"  # after a start: the container ran,
 NO_HOTPLUG = "unable to hotplug"  # not the word alone, which a refused name may contain
 # pct gave up waiting, or could not write its list of tasks. What it began may go on.
 GAVE_UP = any_of("(?<!- )got timeout", "command timed out", "monitor socket", "/pve/tasks/")
+INTERRUPTED = "received interrupt|got signal"  # a signal ended pct's task, or a program that it ran
 
 # Lines that carry no information, also after the error.
 NOISE = any_of(r"trying to acquire (cfs )?lock", "OK$", r"Task finished with \d+ warning")

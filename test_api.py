@@ -5272,6 +5272,7 @@ def test_a_rollback_on_a_full_thin_pool_is_tried(api):
 
 
 STRAY_VOLUME = Mentions("a volume with the id 105", "no container shows")
+MAY_STAY_LOCKED = Mentions("VM 104 may stay locked", "cannot start", "README", "Troubleshooting")
 
 
 @table(
@@ -5299,6 +5300,23 @@ def test_a_copy_that_fails_may_have_filled_its_storage(api):
     api.host.inject("clone", 104, stdout=reason + "\n", stderr=stderr)
     response = change(api, "clone", storage="nas")
     assert_error(response, 500, "incomplete", error=reason, details=Mentions("may be too full"))
+
+
+@table(
+    "fault",
+    {
+        "pct is killed": {"exit_status": -signal.SIGTERM},
+        "its task is stopped": {"stderr": "clone failed: received interrupt"},
+        "rsync is killed": {"stderr": "clone failed: command 'rsync -X' failed: got signal 9"},
+    },
+)
+def test_a_copy_that_is_cut_off_does_not_blame_its_storage(api, fault):
+    api.host.add(104)
+    api.host.inject("clone", 104, **fault)
+    details = change(api, "clone").body["details"]
+    assert details == STRAY_VOLUME
+    assert "full" not in details
+    assert details != MAY_STAY_LOCKED, "the source was read, and has no lock"
 
 
 @table("stays, is_advised", {"pct has removed it": (False, True), "it exists": (True, False)})
@@ -6579,6 +6597,21 @@ def test_an_old_daemon_stays_for_a_retry_that_has_not_reached_the_queue(start):
     assert api.process.wait(60) == 0
 
 
+@pytest.mark.parametrize("kind", ["clone", "resize"])
+def test_a_change_that_the_daemons_end_has_cut_off_may_have_left_a_lock(start, kind):
+    old = start()
+    old.host.add(104)
+    with old.host.hold(kind, 104):
+        assert change(old, kind, headers={**ONCE, **ASYNC}).status == 202
+        old.host.wait_until_held(kind, 104)
+        error = change(restart(start, old, signal.SIGKILL), kind, headers=ONCE).body["error"]
+    assert error == MAY_STAY_LOCKED
+    before_the_lock = error.partition("locked")[0]
+    assert before_the_lock == Mentions("inspect the container")
+    assert (before_the_lock == STRAY_VOLUME) == (kind == "clone")
+    assert "pct unlock" not in error
+
+
 def test_a_change_of_the_old_daemon_is_unknown_as_soon_as_that_is_killed(start):
     old = start()
     old.host.add(104)
@@ -7630,6 +7663,49 @@ def test_a_connection_that_breaks_during_a_change_is_unknown(cluster, stderr):
     with cluster.host.hold("set", 104):
         assert_error(change(cluster, "set"), 504, "unknown", details=Mentions("pct set 104"))
     wait_until(lambda: cluster.host.config(104)["cores"] == "1")
+
+
+def advice_if_the_node_goes_down(start, kind, **container):
+    """Let a signal end a command on another node, which accepts no login afterwards."""
+    api = start(nodes=NODES, constants={"OUTAGE_SECONDS": 0})
+    api.host.add(104, node="pve2", snapshots=["old"], **container)
+    api.host.inject(kind, 104, exit_status=-signal.SIGTERM)
+    with api.host.hold(kind, 104):
+        request = api.background(change, api, kind)
+        api.host.wait_until_held(kind, 104)
+        api.host.inject("ssh", "pve2", stderr=NO_ROUTE + "\n")
+    body = request.result().body
+    assert body["outcome"] == "unknown"
+    return body["details"].splitlines()[-1]
+
+
+@table(
+    "kind, volumes",
+    {
+        "clone": ("clone", STRAY_VOLUME),
+        "snapshot": ("snapshot", Mentions("incomplete snapshot")),
+        "deletion of a snapshot": ("delsnapshot", Mentions("deleted on some volumes")),
+        "rollback": ("rollback", Mentions("volumes may be rolled back")),
+        "deletion": ("destroy", Mentions("volumes may be destroyed")),
+    },
+)
+def test_a_node_that_goes_down_in_a_command_may_keep_its_lock(start, kind, volumes):
+    advice = advice_if_the_node_goes_down(start, kind)
+    assert advice == MAY_STAY_LOCKED
+    assert advice.partition("locked")[0] == volumes
+    assert "pct unlock" not in advice
+
+
+def test_the_advice_names_a_possible_lock_before_the_commands_that_would_fail_under_it(start):
+    advice = advice_if_the_node_goes_down(start, "clone", running=True)
+    before, _, commands = advice.partition("run on node 'pve2': ")
+    assert before == MAY_STAY_LOCKED
+    assert commands == Matches("pct delsnapshot 104 autoscale_clone_[0-9a-f]{8}")
+
+
+@pytest.mark.parametrize("kind", ["set", "resize"])
+def test_a_node_that_goes_down_in_scaling_keeps_no_lock(start, kind):
+    assert "lock" not in advice_if_the_node_goes_down(start, kind)
 
 
 @table("lost", {"in the configuration": ":hostname", "before the first sign of life": "/unix:"})
