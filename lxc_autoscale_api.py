@@ -3208,7 +3208,8 @@ class Section(NamedTuple):
     networks: dict[str, dict[str, str]]  # the options of net0, net1, …
 
     def flag(self, key: str) -> bool:
-        return BOOLEANS.get(self.values.get(key, "").lower(), False)
+        text = self.values.get(key, "0").lower()
+        return BOOLEANS[text] if text in BOOLEANS else leading_number(text) != 0
 
     def size(self, disk: str) -> int | None:
         return self.disks[disk].size if disk in self.disks else None
@@ -3254,16 +3255,14 @@ def parse_section(text: str) -> Section:
             disks[key] = Disk(options.get("volume", ""), size, options.get("mp"))
         elif re.fullmatch("net[0-9]+", key):
             networks[key] = parse_properties(value)
-    limit = values.get("cpulimit", "").replace(",", ".")
-    number = r"\+?(\d{1,9}(\.\d*)?|\.\d+)([eE][+-]?\d\d?)?"  # see is_number in PVE::JSONSchema
     return Section(
         values=values,
         raw_lines=raw_lines,
         lock=values.get("lock"),
-        cores=to_int(values.get("cores")) or None,
-        cpulimit=float(limit) if re.fullmatch(number, limit) else 0,
-        memory=(to_int(values.get("memory")) or 512) * MIB,
-        swap=(to_int(values.get("swap")) or 0) * MIB,
+        cores=int(leading_number(values.get("cores"))) or None,
+        cpulimit=leading_number(values.get("cpulimit")),
+        memory=int(leading_number(values.get("memory")) * MIB) or 512 * MIB,
+        swap=int(leading_number(values.get("swap")) * MIB),
         tags=re.findall(r"[^,;\s]+", values.get("tags", "")),
         disks=disks,
         networks=networks,
@@ -3341,6 +3340,12 @@ def parse_size(text: str) -> int | None:
 
 def to_int(value: str | None) -> int | None:
     return int(value) if value and value.isdecimal() and len(value) < 19 else None
+
+
+def leading_number(text: str | None) -> float:
+    """Proxmox keeps a value such as `4096 # 4 GB`, and Perl uses the number at its start, or 0."""
+    found = re.match(r"\+?([0-9]+(\.[0-9]*)?|\.[0-9]+)([eE][+-]?[0-9]+)?", text or "")
+    return float(found[0]) if found and float(found[0]) < 1e18 else 0
 
 
 def parse_limit(text: str | None, default: int) -> float:
@@ -3427,16 +3432,19 @@ parse_reports_cached = lru_cache(maxsize=1)(parse_reports)
 
 
 def parse_container_report(columns: list[str]) -> ContainerReport:
-    uptime, _name, status, _template, sent, cpus, cpu, _memory, memory_used = columns[:9]
+    uptime, _name, status, _template, sent, cpus, cpu, memory, memory_used = columns[:9]
     disk_size, disk_used, network_in, network_out, disk_read, disk_write = columns[9:15]
     _on_host, cpu_some, _cpu_full, io_some, _io_full, memory_some = columns[15:21]  # since VE 9
+    # pvestatd copies `cores: 2 # two` as it is. A colon in that text shifts the CPU share into the
+    # column of the memory limit, and float_column then rejects the line as damaged.
+    is_shifted = memory != "U" and float(memory) < MIB
     seconds, share = int_column(uptime), float_column(cpu)
     # After a start, pvestatd has no sample, or one of the previous run (PVE::LXC::vmstatus).
     if (seconds or 0) < WARM_UP_SECONDS or (share and share < 0):
         share = None
     usage = Usage(
         uptime=None if seconds and seconds < 0 else seconds,
-        cpus=float_column(cpus),
+        cpus=float_column(cpus) if is_shifted else leading_number(cpus) or None,
         cpu_share=share,
         memory_used=int_column(memory_used),
         disk_size=int_column(disk_size),

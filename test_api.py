@@ -823,7 +823,7 @@ def test_a_slip_in_a_new_endpoint_fails_at_import(tmp_path, path, signature, err
     {
         "within cpulimit": ({"cpulimit": "1.5"}, 1, []),
         "at cpulimit": ({"cpulimit": "2"}, 2, []),
-        "above cpulimit": ({"cpulimit": "1,5"}, 2, [Mentions("1.5", "cpulimit")]),
+        "above cpulimit": ({"cpulimit": "1.5"}, 2, [Mentions("1.5", "cpulimit")]),
         "all cores of the node": ({}, 4, []),
         "more cores than the node": ({}, 5, [Mentions(" 4", "node")]),
         "raw cpuset line": (
@@ -7391,6 +7391,15 @@ def test_the_report_of_one_container_is_found_among_similar_ones(cluster):
     assert [row["uptime"] for row in get_data(cluster, "/resource/vm/list")] == [104, 1040, 1104]
 
 
+def test_values_with_a_comment_are_shown_as_proxmox_applies_them(cluster):
+    values = {"cores": 2, "cpulimit": 0.5, "memory": 4096, "swap": 1024, "onboot": 1}
+    cluster.host.add(104, node="pve2", **{key: f"{value} # x" for key, value in values.items()})
+    cluster.host.report_container(104, cpus="2 # x", cpu=0.125, maxmem=4096 * MIB)
+    status = get_data(cluster, "/resource/vm/status?vm_id=104")
+    expected = {"cores": 2, "cpu": 0.5, "memory": 4096, "swap": 1024, "onboot": True}
+    assert status == {**status, **expected, "status": "running", "cpu_usage": 50}
+
+
 def test_cpu_usage_is_relative_to_a_lower_cpulimit(cluster):
     cluster.host.add(104, node="pve2", cores=2, cpulimit=1)
     cluster.host.report_container(104, cpus=2, cpu=0.25)
@@ -9985,7 +9994,14 @@ def test_a_section_is_parsed_into_settings_with_their_types():
             "values",
             {"cores": "4"},
         ),
-        "decimal comma": ("cpulimit: 0,5", "cpulimit", 0.5),
+        "a comma ends the number": ("cpulimit: 1,5", "cpulimit", 1),
+        "a fraction of a megabyte": ("memory: 920.07421875", "memory", 920 * MIB + 76 * 1024),
+        "a fraction of a core": ("cores: 2.5", "cores", 2),
+        "a unit is ignored": ("swap: 64G", "swap", 64 * MIB),
+        "a number that is not at the start": ("swap: # 512", "swap", 0),
+        "a digit that is not ASCII": ("swap: 1٤", "swap", MIB),
+        "memory 0 is the default": ("memory: 0", "memory", 512 * MIB),
+        "too many bytes for a float": ("swap: 1e308", "swap", 0),
         "no digit before the point": ("cpulimit: .5", "cpulimit", 0.5),
         "no digit after the point": ("cpulimit: 2.", "cpulimit", 2),
         "only a point": ("cpulimit: .", "cpulimit", 0),
@@ -10003,6 +10019,21 @@ def test_a_section_is_parsed_into_settings_with_their_types():
 )
 def test_the_lines_of_a_section_are_read_as_proxmox_reads_them(text, name, expected):
     assert getattr(module.parse_section(text), name) == expected
+
+
+@table(
+    "text, is_set",
+    {
+        "missing": ("", False),
+        "1": ("onboot: 1", True),
+        "0": ("onboot: 0", False),
+        "a word for true": ("onboot: Yes", True),
+        "a word for false": ("onboot: Off", False),
+        "a comment": ("onboot: 1 # x", True),
+    },
+)
+def test_a_flag_is_read_as_proxmox_reads_it(text, is_set):
+    assert module.parse_section(text).flag("onboot") is is_set
 
 
 @table(
@@ -10169,6 +10200,20 @@ VE8_USAGE = {
 )
 def test_the_report_of_a_container_is_parsed(line, runs, usage):
     assert module.parse_reports(line + "\n\0") == ({104: (1000, runs, module.Usage(**usage))}, {})
+
+
+@table(
+    "cores, share, is_kept",
+    {
+        "a comment": ("2 # two", 0.25, True),
+        "a colon shifts the columns": ("2 # was: 4", 0.25, False),
+        "the same while it is idle": ("2 # until 12:30", 0, False),
+    },
+)
+def test_a_report_with_a_comment_on_cores_is_read_unless_it_is_shifted(cores, share, is_kept):
+    line = f"pve2.3-vm/104:600:web:running:0:1000:{cores}:{share}:{16 * MIB}:8:9:10:11:12:13:14"
+    expected = {104: (1000, True, module.Usage(**VE8_USAGE))} if is_kept else {}
+    assert module.parse_reports(line).containers == expected
 
 
 @pytest.mark.parametrize("key", ["pve2-node", "pve-node-9.0"])
@@ -10993,6 +11038,7 @@ def test_the_readmes_autoscaler_scales_down_after_two_low_readings(api, tmp_path
         "not quite busy": (2048, 1638, 600, []),
         "busy just after a start": (2048, 1800, 20, [2560]),
         "whole megabytes": (2049, 1800, 600, [2561]),
+        "a limit with a comment": ("3072 # 3 GB", 2600, 600, [3840]),
         "up to the maximum": (4000, 3800, 600, [4096]),
         "busy at the maximum": (4096, 3800, 600, []),
         "busy above the maximum": (4608, 3800, 600, []),
