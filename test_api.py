@@ -11090,6 +11090,20 @@ def test_the_readmes_memory_and_disk_loops_say_when_they_skip(cluster, tmp_path,
 
 
 @needs("curl", "jq")
+@pytest.mark.parametrize("path", ["/scale/cores", "/scale/ram", "/scale/storage/increase"])
+@table(
+    "lock, printed, commands",
+    {"locked": ("backup", Mentions("Skipped", "lock"), 0), "free": (None, Mentions("success"), 1)},
+)
+def test_the_readmes_loops_scale_only_without_a_lock(api, tmp_path, path, lock, printed, commands):
+    api.host.add(104, running=True, lock=lock)
+    api.host.report_container(104, cpu=0.9, maxdisk=8 * GIB, disk=7 * GIB)
+    set_cgroup(api.host, current=1900 * MIB, stat=f"anon {1900 * MIB}\nfile 0\nshmem 0")
+    assert run_readme_script(api, tmp_path, rounds=1, path=path) == printed
+    assert (len(api.host.changes()), samples_of(api, "scaling_failures")) == (commands, {})
+
+
+@needs("curl", "jq")
 def test_the_readmes_pruning_keeps_the_newest_three_and_other_snapshots(api, tmp_path):
     api.host.add(104)
     names = ["by_hand", "auto_e", "auto_d", "auto_c", "auto_b", "auto_a"]
