@@ -2218,7 +2218,8 @@ NO_PID = "unable to get PID for CT|pid fd$"  # after a start: the container ran,
 NO_HOTPLUG = "unable to hotplug"  # not the word alone, which a refused name may contain
 # pct gave up waiting, or could not write its list of tasks. What it began may go on.
 GAVE_UP = any_of("(?<!- )got timeout", "command timed out", "monitor socket", "/pve/tasks/")
-INTERRUPTED = "received interrupt|got signal"  # a signal ended pct's task, or a program that it ran
+# A signal ended pct's task, or a program that it ran. rsync catches the signal, and exits 20.
+INTERRUPTED = any_of("received interrupt", "(interrupted by|got) signal", "'rsync .*exit code 20$")
 
 # Lines that carry no information, also after the error.
 NOISE = any_of(r"trying to acquire (cfs )?lock", "OK$", r"Task finished with \d+ warning")

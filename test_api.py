@@ -5306,7 +5306,9 @@ def test_a_copy_that_fails_may_have_filled_its_storage(api):
     "fault",
     {
         "pct is killed": {"exit_status": -signal.SIGTERM},
-        "its task is stopped": {"stderr": "clone failed: received interrupt"},
+        "its task is stopped early": {"stderr": "received interrupt"},
+        "its task is stopped": {"stderr": "clone failed: interrupted by signal"},
+        "rsync is stopped": {"stderr": "clone failed: command 'rsync -X' failed: exit code 20"},
         "rsync is killed": {"stderr": "clone failed: command 'rsync -X' failed: got signal 9"},
     },
 )
