@@ -3346,7 +3346,8 @@ def to_int(value: str | None) -> int | None:
 def leading_number(text: str | None) -> float:
     """Proxmox keeps a value such as `4096 # 4 GB`, and Perl uses the number at its start, or 0."""
     found = re.match(r"\+?([0-9]+(\.[0-9]*)?|\.[0-9]+)([eE][+-]?[0-9]+)?", text or "")
-    return float(found[0]) if found and float(found[0]) < 1e18 else 0
+    number = float(found[0]) if found else 0
+    return number if number < 1e18 else 0  # a huge size must not overflow when it becomes bytes
 
 
 def parse_limit(text: str | None, default: int) -> float:
@@ -3436,8 +3437,8 @@ def parse_container_report(columns: list[str]) -> ContainerReport:
     uptime, _name, status, _template, sent, cpus, cpu, memory, memory_used = columns[:9]
     disk_size, disk_used, network_in, network_out, disk_read, disk_write = columns[9:15]
     _on_host, cpu_some, _cpu_full, io_some, _io_full, memory_some = columns[15:21]  # since VE 9
-    # pvestatd copies `cores: 2 # two` as it is. A colon in that text shifts the CPU share into the
-    # column of the memory limit, and float_column then rejects the line as damaged.
+    # pvestatd copies `cores: 2 # two` as it is. A colon in that text shifts the later columns, and
+    # puts the CPU share where the memory limit belongs. Strict parsing then drops the whole report.
     is_shifted = memory != "U" and float(memory) < MIB
     seconds, share = int_column(uptime), float_column(cpu)
     # After a start, pvestatd has no sample, or one of the previous run (PVE::LXC::vmstatus).
@@ -3445,7 +3446,7 @@ def parse_container_report(columns: list[str]) -> ContainerReport:
         share = None
     usage = Usage(
         uptime=None if seconds and seconds < 0 else seconds,
-        cpus=float_column(cpus) if is_shifted else leading_number(cpus) or None,
+        cpus=float_column(cpus) if is_shifted else (leading_number(cpus) or None),
         cpu_share=share,
         memory_used=int_column(memory_used),
         disk_size=int_column(disk_size),
