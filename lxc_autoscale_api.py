@@ -85,7 +85,7 @@ from typing import (
 )
 from urllib.parse import parse_qsl, unquote
 
-VERSION = "1.6.15"
+VERSION = "1.6.16"
 CONFIG_PATH = "/etc/lxc_autoscale_ml/lxc_autoscale_api.yaml"
 SAMPLE_KEY = "your-secret-api-key"
 
@@ -3209,7 +3209,7 @@ class Section(NamedTuple):
     networks: dict[str, dict[str, str]]  # the options of net0, net1, …
 
     def flag(self, key: str) -> bool:
-        text = self.values.get(key, "0").lower()
+        text = self.values.get(key, "0").partition("#")[0].strip().lower()
         return BOOLEANS[text] if text in BOOLEANS else leading_number(text) != 0
 
     def size(self, disk: str) -> int | None:

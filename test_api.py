@@ -10032,6 +10032,7 @@ def test_the_lines_of_a_section_are_read_as_proxmox_reads_them(text, name, expec
         "a word for true": ("onboot: Yes", True),
         "a word for false": ("onboot: Off", False),
         "a comment": ("onboot: 1 # x", True),
+        "a word and a comment": ("onboot: yes # x", True),
     },
 )
 def test_a_flag_is_read_as_proxmox_reads_it(text, is_set):
