@@ -514,14 +514,8 @@ def roll_back(change: Change, vm_id: int, snapshot_name: str) -> None:
     if ha and (ct.runs or "started" in (ha.wanted, ha.state)):
         roll_back_under_ha(change, ha, snapshot_name)
     elif ct.runs:
-        try:
-            step = run_rollback(change, snapshot_name)
-            wait_until(change, vm_id, True, step)
-        except ApiError:
-            now = change.fetch_remains().get(vm_id)
-            if now and not now.runs:
-                change.repairs.append(f"pct start {vm_id}")
-            raise
+        change.should_run = True
+        wait_until(change, vm_id, True, run_rollback(change, snapshot_name))
     else:
         run_rollback(change, snapshot_name)
 
@@ -530,6 +524,7 @@ def run_rollback(change: Change, name: str) -> Step:
     ct, snapshot = change.ct, change.ct.snapshots()[name]
     # pct starts a container that ran, so that happens even if the daemon is killed meanwhile.
     command = ROLLBACK_AND_START if ct.runs else ROLLBACK
+    change.rollback_repairs = [f"pct rollback {ct.vm_id} {name}"]
     try:
         step = change.pct(command, name, start=ct.runs or None)
     except ApiError as error:
@@ -544,7 +539,7 @@ def run_rollback(change: Change, name: str) -> Step:
             group, volume = found.groups()
             change.warn(f"{volume} is removed; before you create it, check that its pool has room")
             create = f"lvcreate -kn -n {volume} -s {group}/snap_{volume}_{name}"
-            change.repairs.append(f"{create} && pct rollback {change.vm_id} {name}")
+            change.rollback_repairs.insert(0, create)
         raise
     change.warnings += rollback_warnings(ct, snapshot)
     return step
@@ -1348,6 +1343,8 @@ class Change:
         self.steps: list[Step] = []  # the commands that were started and not undone
         self.warnings: list[str] = []
         self.repairs: list[str] = []  # commands that are left for an administrator
+        self.rollback_repairs: list[str] = []  # these come first if it has left the lock rollback
+        self.should_run = False  # if so, pct start is advised for a container that is left stopped
 
     @property
     def has_begun(self) -> bool:
@@ -1508,19 +1505,38 @@ class Change:
                 " backup or clone, because those can lock a container without showing its id."
             )
         sentences += [how_to_delete_half_made(ct) for ct in locked if ct.conf.lock == "create"]
+        repairs = [*deletions, *self.repairs]
+        if self.should_run and now and not now[self.vm_id].runs:
+            repairs.append(f"pct start {self.vm_id}")
+        return " ".join(filter(None, [*sentences, self.how_to_repair(locked, repairs)]))
+
+    def how_to_repair(self, locked: list[Container], repairs: list[str]) -> str:
+        """Return the end of the advice: the commands that unlock the container, and the repairs."""
+        where = f"When no task is using VM {self.vm_id}, run on node '{self.node.name}'"
+        if any(ct.conf.lock == "rollback" for ct in locked):
+            line = if_still_locked(self.vm_id, "rollback", [*self.rollback_repairs, *repairs])
+            return f"{RESUME} A failed rollback may first need another unlock. {where}: {line}"
         unlocks = [f"pct unlock {ct.vm_id}" for ct in locked if ct.conf.lock != "create"]
-        if commands := dict.fromkeys([*unlocks, *deletions, *self.repairs]):
-            where = f"When no task is using VM {self.vm_id}, run on node '{self.node.name}'"
-            sentences.append(f"{where}: {'; '.join(commands)}")
-        return " ".join(filter(None, sentences))
+        line = "; ".join(dict.fromkeys([*unlocks, *repairs]))
+        return f"{where}: {line}" if line else ""
+
+
+RESUME = "If a command after the grep fails, fix the cause and resume at that command."
+
+
+def if_still_locked(vm_id: int, lock: str, commands: list[str]) -> str:
+    """Guard commands that destroy data: advice may be pasted twice, or days later."""
+    check = f"pct config {vm_id} | grep -x 'lock: {lock}'"  # pct unlock would remove any lock
+    return " && ".join([check, f"pct unlock {vm_id}", *commands])
 
 
 def how_to_delete_half_made(ct: Container) -> str:
     """A half-made clone that is only unlocked can start at boot, with its source's address."""
-    unprotect = f"pct set {ct.vm_id} --protection 0; " if ct.conf.flag("protection") else ""
+    unprotect = [f"pct set {ct.vm_id} --protection 0"] if ct.conf.flag("protection") else []
+    line = if_still_locked(ct.vm_id, "create", [*unprotect, f"pct destroy {ct.vm_id}"])
     return (
         f"If VM {ct.vm_id} keeps the lock create without a task, it is half-made, so delete it on"
-        f" node '{ct.node.name}' (pct unlock {ct.vm_id}; {unprotect}pct destroy {ct.vm_id})."
+        f" node '{ct.node.name}' ({line}). {RESUME}"
     )
 
 
@@ -2288,7 +2304,9 @@ ROLLBACK = Command(
     any_of(MIGRATION_LOCK, MIGRATED),
     any_of(EARLY_CHECK, STORAGE_AWAY, NO_WORKER),
     locks=("rollback",),
-    aftermath="Some volumes may be rolled back already. Fix the cause before another rollback.",
+    aftermath="Some volumes may be rolled back already. Fix the cause, and repeat an unfinished"
+    " rollback before a start. If no rollback can succeed, unlock the container and check its"
+    " data.",
 )
 # After a rollback, the start makes its own checks. If somebody else has started the container by
 # then, it looks unchanged. A lock that was there before proves a refusal.

@@ -2332,10 +2332,33 @@ def test_the_advice_for_a_half_made_clone_deletes_it(api, protection):
     response = clone_and_meanwhile(
         api, lambda: api.host.add(105, lock="create", protection=protection)
     )
-    unprotect = "pct set 105 --protection 0; " if protection else ""
-    details = Mentions("keeps the lock create", f"(pct unlock 105; {unprotect}pct destroy 105)")
+    unprotect = "pct set 105 --protection 0 && " if protection else ""
+    unlock = "pct config 105 | grep -x 'lock: create' && pct unlock 105"
+    details = Mentions(
+        "keeps the lock create", f"({unlock} && {unprotect}pct destroy 105)", "resume"
+    )
     assert_error(response, 500, "unknown", details=details, data=STOPPED_CLONE)
     assert response.body["details"].endswith("'proxmox': pct unlock 104")
+
+
+def paste_advice(api, response):
+    """Run the first command line of an error's advice in a shell on the simulated host."""
+    found = re.search(r"on node 'proxmox'(?: \((.*?)\)|: (.*))", response.body["details"])
+    environment = {"PATH": str(api.host.directory / "bin")}
+    subprocess.run(["sh", "-c", found[1] or found[2]], env=environment, timeout=60, check=False)
+
+
+@table("lock", {"unlocked": None, "in a backup": "backup"})
+def test_pasted_advice_deletes_a_half_made_clone_but_not_the_next_with_its_id(api, lock):
+    api.host.add(104)
+    api.host.inject("clone", 104, exit_status=-signal.SIGKILL)
+    response = clone_and_meanwhile(api, lambda: api.host.add(105, lock="create"))
+    paste_advice(api, response)
+    assert not api.host.exists(105)
+    api.host.add(105, lock=lock)
+    before = api.host.config(105)
+    paste_advice(api, response)
+    assert api.host.config(105) == before
 
 
 def test_advice_appears_once(api):
@@ -5179,6 +5202,10 @@ def test_a_lock_that_a_change_leaves_comes_with_advice(api, command, lock, runni
     assert re.search(state, response.body["details"])
 
 
+UNLOCK_ROLLBACK = "pct config 104 | grep -x 'lock: rollback' && pct unlock 104"
+REPEAT_ROLLBACK = f"{UNLOCK_ROLLBACK} && pct rollback 104 old"
+
+
 def test_a_rollback_that_fails_midway_says_why_and_how_the_container_runs_again(fail_change):
     reason = "cannot rollback to 'tank/subvol-104-disk-1@old': more recent bookmarks exist"
     stdout = f"{reason}\nuse '-r' to force deletion of the following snapshots and bookmarks:\n"
@@ -5186,14 +5213,40 @@ def test_a_rollback_that_fails_midway_says_why_and_how_the_container_runs_again(
     response = fail_change("rollback", True, "zfs error: tank/subvol-104-disk-1#sync", fault)
     details = Mentions("volumes may be rolled back", "cause")
     assert_error(response, 409, "incomplete", error=reason, details=details)
-    assert response.body["details"].endswith(": pct unlock 104; pct start 104")
+    assert response.body["details"].endswith(f": {REPEAT_ROLLBACK} && pct start 104")
+    assert response.body["details"] == Mentions("before a start", "resume at", "check its data")
+
+
+def fail_rollback_midway(api):
+    api.host.add(104, running=True, snapshots=["old"])
+    api.host.inject("rollback", 104, stderr=IN_USE, lock="rollback", **STOPS)
+    return change(api, "rollback")
+
+
+def test_pasted_advice_starts_a_container_only_after_a_whole_rollback(api):
+    response = fail_rollback_midway(api)
+    attempt = ["pct config 104", "pct unlock 104", "pct rollback 104 old"]
+    paste_advice(api, response)
+    assert api.host.changes()[1:] == attempt
+    api.host.clear_fault("rollback", 104)
+    paste_advice(api, response)
+    assert api.host.changes()[1:] == [*attempt, *attempt, "pct start 104"]
+    assert api.host.is_running(104)
+
+
+@table("lock", {"unlocked": None, "in a backup": "backup"})
+def test_pasted_advice_does_not_roll_back_a_repaired_container(api, lock):
+    response = fail_rollback_midway(api)
+    api.host.add(104, running=True, snapshots=["old"], lock=lock)
+    paste_advice(api, response)
+    assert api.host.changes()[1:] == ["pct config 104"]
 
 
 @table(
     "kind, running, fault, facts, commands",
     {
         "rollback of a stopped container": (
-            "rollback", False, {"lock": "rollback"}, ["rolled back", "cause"], ["pct unlock 104"]
+            "rollback", False, {"lock": "rollback"}, ["rolled back", "cause"], [REPEAT_ROLLBACK]
         ),
         "deletion": ("destroy", True, STOPS, ["volumes may be destroyed", "cause"], []),
         "deletion of a snapshot": (
@@ -5230,8 +5283,8 @@ THIN_POOL_IS_FULL = "Cannot create new thin volume, free space in thin pool pve/
     {
         "stopped": ({}, "old", ""),
         "a name with underscores": ({}, "old_1_old", ""),
-        "running": ({"running": True}, "old", "; pct start 104"),
-        "under HA": (RUNNING_UNDER_HA, "old", "; ha-manager set ct:104 --state started"),
+        "running": ({"running": True}, "old", " && pct start 104"),
+        "under HA": (RUNNING_UNDER_HA, "old", " && ha-manager set ct:104 --state started"),
     },
 )
 def test_a_rollback_that_has_lost_a_thin_volume_says_how_to_create_it(
@@ -5245,7 +5298,7 @@ def test_a_rollback_that_has_lost_a_thin_volume_says_how_to_create_it(
     response = change(api, "rollback", snapshot_name=name)
     assert_error(response, 409, "incomplete", details=Mentions("vm-104-disk-1", "has room"))
     repair = f"lvcreate -kn -n vm-104-disk-1 -s {snapshot} && pct rollback 104 {name}"
-    assert response.body["details"].endswith(f"'proxmox': pct unlock 104; {repair}{start_again}")
+    assert response.body["details"].endswith(f": {UNLOCK_ROLLBACK} && {repair}{start_again}")
 
 
 @table(
@@ -5259,9 +5312,18 @@ def test_a_later_rollback_also_says_how_to_create_a_lost_thin_volume(api, reason
     api.host.add(104, snapshots=["old"])
     stderr = f"lvremove 'pve/vm-104-disk-0' error:   {reason}\n"
     api.host.inject("rollback", 104, stderr=stderr, lock="rollback")
-    repair = "; lvcreate -kn -n vm-104-disk-0 -s pve/snap_vm-104-disk-0_old && pct rollback 104 old"
+    create = " && lvcreate -kn -n vm-104-disk-0 -s pve/snap_vm-104-disk-0_old" if is_lost else ""
     details = change(api, "rollback").body["details"]
-    assert details.endswith("'proxmox': pct unlock 104" + (repair if is_lost else ""))
+    assert details.endswith(f"'proxmox': {UNLOCK_ROLLBACK}{create} && pct rollback 104 old")
+
+
+LOST_VOLUME = f"lvm rollback 'pve/snap_vm-104-disk-0_old' error:   {THIN_POOL_IS_FULL}"
+
+
+def test_without_the_lock_neither_lvcreate_nor_a_rollback_is_advised(fail_change):
+    details = fail_change("rollback", False, LOST_VOLUME, {}).body["details"]
+    assert details == Mentions("vm-104-disk-0 is removed")
+    assert "run on node" not in details
 
 
 def test_a_rollback_on_a_full_thin_pool_is_tried(api):
@@ -5742,6 +5804,19 @@ def test_a_rollback_is_not_told_to_start_a_locked_container_that_ha_has_given_up
         response = request.result()
     assert_error(response, 409, "unknown", error=Mentions("--state disabled"), details=TEXT)
     assert "--state started" not in response.body["details"]
+
+
+def test_the_ha_state_error_drops_only_the_start_from_the_repair_of_a_rollback(api):
+    api.host.add(104, snapshots=["old"], **RUNNING_UNDER_HA)
+    api.host.inject("rollback", 104, stderr=LOST_VOLUME, lock="rollback")
+    with api.host.hold("rollback", 104):
+        request = api.background(change, api, "rollback")
+        api.host.wait_until_held("rollback", 104)
+        api.host.set_ha(104, ("stopped", "error"))
+    details = request.result().body["details"]
+    create = "lvcreate -kn -n vm-104-disk-0 -s pve/snap_vm-104-disk-0_old"
+    assert details == Mentions("--state disabled")
+    assert details.endswith(f": {UNLOCK_ROLLBACK} && {create} && pct rollback 104 old")
 
 
 def test_a_reboot_waits_for_ha_like_a_start(start):

@@ -611,6 +611,17 @@ def pct_reboot(options, vm_id):
     set_running(ROOT, vm_id, True)
 
 
+def pct_config(options, vm_id):
+    print(format_config({"": Container(vm_id).config}), end="")
+
+
+def pct_unlock(options, vm_id):
+    container = Container(vm_id)
+    if not container.config.pop("lock", None):
+        raise CommandError("no lock found trying to remove any lock")
+    container.save()
+
+
 PCT_COMMANDS = {
     "list": pct_list,
     "set": pct_set,
@@ -624,6 +635,9 @@ PCT_COMMANDS = {
     "stop": pct_stop,
     "shutdown": pct_shutdown,
     "reboot": pct_reboot,
+    # The daemon does not run these two, but its repair advice has them.
+    "config": pct_config,
+    "unlock": pct_unlock,
 }
 # The simulated options. Before you add one, check that the real pct has it.
 PCT_OPTIONS = {
