@@ -123,7 +123,7 @@ QUEUE_SECONDS = 3600  # the same, if its client does not wait (202)
 SLOW_SECONDS = 30  # after which a command no longer counts against proxmox.max_commands
 STATE_SECONDS = 3  # for a container to run or have stopped after its command
 HA_SECONDS = 300  # the same, if Proxmox HA has to do it
-CERTIFICATE_SECONDS = 86400  # after which the certificate is read again
+CERTIFICATE_SECONDS = 60  # after which the certificate is read again
 HEALTH_SECONDS = 10  # for which the result of a health check is cached
 ID_REUSE_SECONDS = 60  # before the id of a deleted container is given to a clone
 REQUEST_SECONDS = 10  # for a request to arrive, and for the TLS handshake
@@ -6324,14 +6324,18 @@ def log_config_warnings() -> None:
 
 
 def renew_certificate() -> None:
-    """Read the certificate again each day: Proxmox renews it two weeks before it expires."""
+    """Read the certificate periodically: a renewal or joining a cluster replaces it."""
+    last_error = ""  # a failure that lasts is logged once
     while True:
         time.sleep(CERTIFICATE_SECONDS)
         try:
             with reloading:
                 apply_config(replace(config, tls=load_tls(config.server)))
+            last_error = ""
         except (ValueError, ApiError) as error:
-            log.error("the old certificate stays in use: the new one and its key %s", error)
+            if str(error) != last_error:
+                log.error("the old certificate stays in use: the new one and its key %s", error)
+            last_error = str(error)
 
 
 def serve(path: str) -> int:

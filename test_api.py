@@ -372,7 +372,7 @@ LIMITS = {
     "SLOW_SECONDS": 30,
     "STATE_SECONDS": 3,
     "HA_SECONDS": 300,
-    "CERTIFICATE_SECONDS": 24 * 3600,
+    "CERTIFICATE_SECONDS": 60,
     "HEALTH_SECONDS": 10,
     "ID_REUSE_SECONDS": 60,
     "REQUEST_SECONDS": 10,
@@ -8960,8 +8960,26 @@ def test_a_renewed_certificate_is_used_for_new_connections(start, certificate, t
         assert read_response(old_connection).status == 200
 
 
+def test_a_lasting_failure_to_read_the_certificate_is_logged_once(start, certificate, tmp_path):
+    api = start(server=tls_settings(certificate), constants={"CERTIFICATE_SECONDS": 0.01})
+    renewed = make_certificate(tmp_path, "renewed")
+    client = tls_client(api, certificate, renewed)
+    failure = "must both be set"
+
+    os.unlink(certificate.key)
+    api.wait_for_log(failure, "error_log")
+    time.sleep(0.3)  # for further attempts, which leave no trace to wait for
+    os.rename(renewed.pem, certificate.pem)
+    os.rename(renewed.key, certificate.key)
+    wait_until(lambda: served_name(client) == "renewed")
+    assert api.log("error_log").count(failure) == 1
+
+    os.unlink(certificate.key)
+    wait_until(lambda: api.log("error_log").count(failure) == 2)
+
+
 def test_a_reload_replaces_the_certificate_and_can_turn_tls_off(start, certificate, tmp_path):
-    api = start(server=tls_settings(certificate))
+    api = start(server=tls_settings(certificate), constants={"CERTIFICATE_SECONDS": 3600})
     renewed = make_certificate(tmp_path, "renewed")
     client = tls_client(api, certificate, renewed)
     os.rename(renewed.pem, certificate.pem)
@@ -9135,6 +9153,12 @@ def test_the_unit_has_no_directive_that_restricts_pct():
     directives = set(re.findall("(?m)^([A-Za-z]+)=", service))
     assert "ExecStart" in directives
     assert directives - harmless == set()
+
+
+def test_the_unit_starts_after_the_services_that_provide_the_certificate():
+    text = (HERE / "lxc_autoscale_api.service").read_text()
+    (units,) = re.findall("(?m)^After=(.*)", text)
+    assert {"pve-cluster.service", "pveproxy.service"} <= set(units.split())
 
 
 def test_the_unit_has_a_private_state_directory():
