@@ -410,7 +410,7 @@ def grow_disk(
     `pct rescan --vmid ID`. After an interrupted resize, run `pct resize ID DISK +1G`, which also
     grows the file system.
     """
-    if change.ct.conf.flag("template"):  # pct would grow its read-only volume, and then fail
+    if change.ct.conf.is_template:  # pct would grow its read-only volume, and then fail
         raise ApiError(409, f"VM {vm_id} is a template, whose disks cannot grow")
     before = change.ct.conf.size(disk)
     if not before:
@@ -661,7 +661,7 @@ def clone(
         raise ApiError(409, f"VM {vm_id} has no net0, so ip cannot be set")
     if source.runs and full is False:
         raise ApiError(409, f"VM {vm_id} is running, so only a full clone is possible")
-    is_linked = source.conf.flag("template") and not full
+    is_linked = source.conf.is_template and not full
     targets = [] if is_linked else refuse_unless_it_fits(change, storage)
     # A copy to ZFS writes no ext4, and fails with an error if it does not fit.
     needs_check = not is_linked and {target.kind for target in targets} != {"zfspool"}
@@ -753,7 +753,7 @@ def refuse_unless_it_fits(change: Change, target_name: str | None) -> list[Stora
         if source and target:  # otherwise pct refuses the clone
             needs[target.name] += fetch_copy_size(ct, name, source, target)
             # pct fstrim fails on a template, whose volumes are read-only.
-            if source.kind == "lvmthin" and not ct.conf.flag("template"):
+            if source.kind == "lvmthin" and not ct.conf.is_template:
                 hint = f"; if it has deleted much data, first run: pct fstrim {ct.vm_id}"
     for name, size in needs.items():
         free = fetch_free_space_or_report(ct.node, known[name])
@@ -920,7 +920,7 @@ def why_guest_may_set_address(conf: Section, clone_ip: str) -> str | None:
     net0 = conf.networks.get("net0", {})
     if net0.get("ip") == "manual":
         return "ip=manual in net0"
-    if conf.flag("template") and clone_ip:
+    if conf.is_template and clone_ip:
         return None  # a template usually has no address, so that each clone can get its own
     if net0 and not net0.get("ip") and not net0.get("ip6"):
         return "neither ip nor ip6 in net0"
@@ -1013,7 +1013,7 @@ def fetch_conflict(
     owners = set(active)
     for other in containers_on(cluster().nodes):
         common = claims.keys() & other.static_addresses()
-        if not common or other.vm_id == own_id or other.conf.flag("template"):
+        if not common or other.vm_id == own_id or other.conf.is_template:
             continue
         shared |= common
         owners.add(other.vm_id)
@@ -2235,7 +2235,10 @@ NO_HOTPLUG = "unable to hotplug"  # not the word alone, which a refused name may
 # pct gave up waiting, or could not write its list of tasks. What it began may go on.
 GAVE_UP = any_of("(?<!- )got timeout", "command timed out", "monitor socket", "/pve/tasks/")
 # A signal ended pct's task, or a program that it ran. rsync catches the signal, and exits 20.
-INTERRUPTED = any_of("received interrupt", "(interrupted by|got) signal", "'rsync .*exit code 20$")
+INTERRUPTED = any_of(
+    r"received interrupt|got unexpected control message:",
+    r"(interrupted by( unexpected)?|got) signal|'rsync .*exit code 20$",
+)
 
 # Lines that carry no information, also after the error.
 NOISE = any_of(r"trying to acquire (cfs )?lock", "OK$", r"Task finished with \d+ warning")
@@ -2283,7 +2286,8 @@ SNAPSHOT = Command(
     ALWAYS,
     locks=("snapshot", "snapshot-delete"),
     aftermath="An incomplete snapshot may remain. Fix the cause before you delete it; if the"
-    " storage does not have it, use pct's option --force 1.",
+    " storage does not have it, use pct's option --force 1. A killed task can leave the container"
+    " frozen, and another snapshot may thaw it.",
 )
 DELSNAPSHOT = Command(
     "pct delsnapshot",
@@ -2777,6 +2781,8 @@ def check_health() -> Annotated[Response, Health]:
         try:
             step = run_to_read(Node("localhost"), "pct list", [])
             error = explain(step).message if step.exit else None
+            if "400 Result verification failed" in step.err:  # this path is open, so show no value
+                error = "A container has an invalid value in its configuration; pct list shows it"
         except ApiError as raised:
             error = raised.message
         detail = error or f"pct list took {time.monotonic() - started:.2f} s"
@@ -2914,7 +2920,7 @@ def status_of(observation: Observation, pool: str | None) -> ContainerStatus:
         name=ct.name,
         status=None if runs is None else "running" if runs else "stopped",
         lock=conf.lock,
-        template=conf.flag("template"),
+        template=conf.is_template,
         onboot=conf.flag("onboot"),
         tags=conf.tags,
         pool=pool,
@@ -3229,6 +3235,12 @@ class Section(NamedTuple):
     def flag(self, key: str) -> bool:
         text = self.values.get(key, "0").partition("#")[0].strip().lower()
         return BOOLEANS[text] if text in BOOLEANS else leading_number(text) != 0
+
+    @property
+    def is_template(self) -> bool:
+        """Unlike other flags, this one must equal 1 (is_template in PVE::AbstractConfig)."""
+        text = self.values.get("template", "0").lower()
+        return BOOLEANS[text] if text in BOOLEANS else leading_number(text) == 1
 
     def size(self, disk: str) -> int | None:
         return self.disks[disk].size if disk in self.disks else None
@@ -4289,7 +4301,7 @@ CONTAINER_METRICS: list[tuple[str, str, Callable[[Observation], float | None]]] 
     (
         "up",
         "1 if the container is running, 0 if it is stopped.",
-        lambda seen: None if seen.ct.conf.flag("template") else int(bool(seen.runs)),
+        lambda seen: None if seen.ct.conf.is_template else int(bool(seen.runs)),
     ),
     ("onboot", "1 if it starts with its node.", lambda seen: int(seen.ct.conf.flag("onboot"))),
     ("cpu_cores", "Allocated CPU cores.", lambda seen: seen.ct.conf.cores),

@@ -2502,6 +2502,13 @@ def test_a_clone_that_does_not_fit_its_thin_pool_is_refused(
     assert [(call.node, call.argv[-1]) for call in cluster.host.calls("lvs")] == [(node, pool)]
 
 
+def test_the_copy_of_a_source_that_only_looks_like_a_template_must_fit(api):
+    api.host.add(104, template="yes # golden")
+    api.host.fill_pool("pve/data", 100)
+    assert_error(change(api, "clone"), 409, "nothing_done", error=Mentions("does not fit"))
+    assert api.host.changes() == []
+
+
 @on_both_nodes
 @table(
     "running, root_gb, data_gb, status",
@@ -5264,6 +5271,15 @@ def test_advice_tells_what_may_be_left_and_never_just_to_repeat(
     assert re.findall("run on node 'proxmox': (.*)", details) == commands
 
 
+def test_a_snapshot_whose_task_is_killed_may_leave_the_container_frozen(fail_change):
+    response = fail_change(
+        "snapshot", True, "got unexpected control message: ", {"lock": "snapshot"}
+    )
+    assert_error(
+        response, 500, "incomplete", details=Mentions("frozen", "another snapshot", "thaw")
+    )
+
+
 def test_a_repair_without_an_unlock_does_not_wait_for_the_backups_of_others(fail_change):
     advice = fail_change("rollback", True, IN_USE, STOPS).body["details"].splitlines()[-1]
     assert advice == "When no task is using VM 104, run on node 'proxmox': pct start 104"
@@ -5370,6 +5386,8 @@ def test_a_copy_that_fails_may_have_filled_its_storage(api):
         "pct is killed": {"exit_status": -signal.SIGTERM},
         "its task is stopped early": {"stderr": "received interrupt"},
         "its task is stopped": {"stderr": "clone failed: interrupted by signal"},
+        "its task is killed": {"stderr": "got unexpected control message: "},
+        "its helper is stopped": {"stderr": "clone failed: interrupted by unexpected signal"},
         "rsync is stopped": {"stderr": "clone failed: command 'rsync -X' failed: exit code 20"},
         "rsync is killed": {"stderr": "clone failed: command 'rsync -X' failed: got signal 9"},
     },
@@ -7281,6 +7299,16 @@ def test_the_daemon_is_unhealthy_if_pct_fails(start):
     api = start()
     api.host.inject("list", "all", stderr="Can't locate PVE/LXC.pm in @INC\n")
     assert_health(api.get("/health/check"), False, "Can't locate PVE/LXC.pm in @INC")
+
+
+def test_the_health_check_reports_an_invalid_value_without_showing_it(api):
+    complaint = "[0].cpus: type check ('number') failed - got '2 # private'"
+    api.host.inject(
+        "list", "all", stderr=f"400 Result verification failed\n{complaint}\npct list \n"
+    )
+    response = api.get("/health/check")
+    assert_health(response, False, Mentions("container", "invalid value", "pct list shows"))
+    assert "private" not in json.dumps(response.body)
 
 
 def has_exited(pid):
@@ -10136,6 +10164,22 @@ def test_the_lines_of_a_section_are_read_as_proxmox_reads_them(text, name, expec
 )
 def test_a_flag_is_read_as_proxmox_reads_it(text, is_set):
     assert module.parse_section(text).flag("onboot") is is_set
+
+
+@table(
+    "text, is_template",
+    {
+        "missing": ("", False),
+        "1": ("template: 1", True),
+        "0": ("template: 0", False),
+        "2": ("template: 2", False),
+        "a word": ("template: Yes", True),
+        "a comment": ("template: 1 # x", True),
+        "a word and a comment": ("template: yes # x", False),
+    },
+)
+def test_only_the_value_1_makes_a_template(text, is_template):
+    assert module.parse_section(text).is_template is is_template
 
 
 @table(
