@@ -85,7 +85,7 @@ from typing import (
 )
 from urllib.parse import parse_qsl, unquote
 
-VERSION = "1.6.16"
+VERSION = "1.6.17"
 CONFIG_PATH = "/etc/lxc_autoscale_ml/lxc_autoscale_api.yaml"
 SAMPLE_KEY = "your-secret-api-key"
 
@@ -1059,6 +1059,10 @@ def delete_clone(change: Change, vm_id: int) -> None:
     Since pve-container 6.1.11, a busy or offline volume stays, with a warning. A volume that has
     the container's id but is not in its configuration also stays. On btrfs, freeing the space takes
     5 to 40 s or more.
+
+    Repeat a deletion that was cut off; it usually leaves no lock. Before pve-container 6.1.11, that
+    fails on btrfs with `Could not statfs` if a volume is already gone. Create each missing volume
+    under its old name, as in `pvesm alloc STORAGE ID vm-ID-disk-0.raw 1M`, and then delete again.
 
     `pvesm free` can remove even a running guest's disk. Use it only for a disk that no guest's
     configuration names. `pvesm list` also shows backups (`vzdump-…` or `backup/…`); leave those
