@@ -5314,7 +5314,9 @@ def test_a_rollback_that_has_lost_a_thin_volume_says_how_to_create_it(
     response = change(api, "rollback", snapshot_name=name)
     assert_error(response, 409, "incomplete", details=Mentions("vm-104-disk-1", "has room"))
     repair = f"lvcreate -kn -n vm-104-disk-1 -s {snapshot} && pct rollback 104 {name}"
-    assert response.body["details"].endswith(f": {UNLOCK_ROLLBACK} && {repair}{start_again}")
+    assert response.body["details"].endswith(
+        f"'proxmox': {UNLOCK_ROLLBACK} && {repair}{start_again}"
+    )
 
 
 @table(
