@@ -85,7 +85,7 @@ from typing import (
 )
 from urllib.parse import parse_qsl, unquote
 
-VERSION = "1.6.17"
+VERSION = "1.6.18"
 CONFIG_PATH = "/etc/lxc_autoscale_ml/lxc_autoscale_api.yaml"
 SAMPLE_KEY = "your-secret-api-key"
 
@@ -4319,7 +4319,7 @@ CONTAINER_METRICS: list[tuple[str, str, Callable[[Observation], float | None]]] 
     ("swap_limit_bytes", "Swap limit.", lambda seen: seen.ct.conf.swap),
     (
         "disk_size_bytes",
-        "Size of the root disk.",
+        "Configured size of the root disk; without one, the size of its file system.",
         lambda seen: seen.ct.conf.size("rootfs") or seen.usage.disk_size,
     ),
     ("last_backup_timestamp_seconds", "End of the last backup.", lambda seen: seen.last_backup),
@@ -4335,7 +4335,12 @@ USAGE_METRICS: list[tuple[str, str, Callable[[Usage], float | None]]] = [
     ("memory_usage_bytes", "Memory usage without the page cache.", lambda use: use.memory_used),
     ("memory_shared_bytes", "Usage of tmpfs and shared memory.", lambda use: use.memory_shared),
     ("swap_usage_bytes", "Swap usage.", lambda use: use.swap_used),
-    ("disk_usage_bytes", "Usage of the root disk.", lambda use: use.disk_used),
+    ("disk_usage_bytes", "Usage of the root disk's file system.", lambda use: use.disk_used),
+    (
+        "filesystem_size_bytes",
+        "Size of the root disk's file system, as Proxmox reports it.",
+        lambda use: None if use.disk_used is None else (use.disk_size or None),
+    ),
     ("cpu_seconds_total", "CPU time used.", lambda use: use.cpu_seconds),
     ("disk_read_bytes_total", "Bytes read from disks.", lambda use: use.disk_read),
     ("disk_write_bytes_total", "Bytes written to disks.", lambda use: use.disk_write),

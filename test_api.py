@@ -7592,6 +7592,8 @@ def test_the_usage_of_a_grown_disk_is_unknown_after_a_rollback(
     assert_status_and_list_show(cluster, disk=disk, disk_used=used, cpu_usage=25)
     samples = samples_of(cluster, "container_disk_usage_bytes")
     assert list(samples.values()) == ([used * GIB] if used and node == "pve1" else [])
+    sizes = samples_of(cluster, "container_filesystem_size_bytes")
+    assert list(sizes.values()) == ([reported_size] if samples and reported_size != "U" else [])
 
 
 def test_only_a_missing_configuration_counts_as_being_replaced(monkeypatch, tmp_path):
@@ -8076,6 +8078,7 @@ def test_the_metrics_of_a_running_container(api):
         'container_swap_usage_bytes{container_id="104"}': 7340032,
         'container_disk_size_bytes{container_id="104"}': 8589934592,
         'container_disk_usage_bytes{container_id="104"}': 3221225472,
+        'container_filesystem_size_bytes{container_id="104"}': REPORT["maxdisk"],
         'container_disk_read_bytes_total{container_id="104"}': 1048576,
         'container_disk_write_bytes_total{container_id="104"}': 2097152,
         'container_network_receive_bytes_total{container_id="104"}': 11,
@@ -8094,9 +8097,28 @@ def test_metrics_that_only_a_report_has_are_absent_without_one(api):
     assert "container_memory_usage_bytes" in names
     assert not names & {
         "container_disk_usage_bytes",
+        "container_filesystem_size_bytes",
         "container_network_receive_bytes_total",
         "container_network_transmit_bytes_total",
     }
+
+
+@table(
+    "running, size, used, exported",
+    {
+        "smaller than its disk": (True, 5 * GIB, 4 * GIB, [5 * GIB]),
+        "empty": (True, 5 * GIB, 0, [5 * GIB]),
+        "Proxmox's df has timed out": (True, 0, 0, []),
+        "no usage": (True, 5 * GIB, "U", []),
+        "stopped": (False, 8 * GIB, 0, []),
+    },
+)
+def test_the_file_system_has_a_size_beside_the_configured_one(api, running, size, used, exported):
+    api.host.add(104, running=running)
+    status = "running" if running else "stopped"
+    api.host.report_container(104, status=status, maxdisk=size, disk=used)
+    assert list(samples_of(api, "container_filesystem_size_bytes").values()) == exported
+    assert list(samples_of(api, "container_disk_size_bytes").values()) == [8 * GIB]
 
 
 def test_the_metrics_of_a_stopped_container_and_a_template(api):
@@ -9784,6 +9806,10 @@ TROUBLES = {
     "old": ({"oldest_snapshot_timestamp_seconds": f"-{31 * 86400}+0"}, "LxcSnapshotForgotten"),
     "full": ({'mountpoint_available_bytes{disk="mp0"}': "14+0"}, "LxcMountPointFull"),
     "root": ({"disk_usage_bytes": "86+0"}, "LxcContainerDiskFull"),
+    "smaller": ({"filesystem_size_bytes": "99+0"}, "LxcContainerDiskFull"),
+    "larger": ({"disk_usage_bytes": "170+0", "filesystem_size_bytes": "200+0"}, None),
+    "filling": ({"disk_usage_bytes": "85+0x418 86+0"}, None),  # for one minute
+    "filled": ({"disk_usage_bytes": "85+0x417 86+0"}, "LxcContainerDiskFull"),
     "killed": ({"oom_kills_total": "0+1"}, "LxcContainerOutOfMemory"),
     "stalled": ({"pressure_memory_waiting_seconds_total": "0+31"}, "LxcContainerWaitsForMemory"),
     "locked": ({'locked{lock="backup"}': "1+0"}, "LxcContainerStaysLocked"),
