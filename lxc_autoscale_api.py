@@ -524,22 +524,13 @@ def run_rollback(change: Change, name: str) -> Step:
     ct, snapshot = change.ct, change.ct.snapshots()[name]
     # pct starts a container that ran, so that happens even if the daemon is killed meanwhile.
     command = ROLLBACK_AND_START if ct.runs else ROLLBACK
-    change.rollback_repairs = [f"pct rollback {ct.vm_id} {name}"]
+    change.rollback_repair = line_to_finish_rollback(ct, name, change.read(storages))
     try:
         step = change.pct(command, name, start=ct.runs or None)
-    except ApiError as error:
+    except ApiError:
         now = change.fetch_remains().get(ct.vm_id)
         if now and not rollback_warnings(now, snapshot):  # it failed after the rollback itself
             change.warnings += rollback_warnings(ct, snapshot)
-        # LVM-thin removes a volume, and then creates it from the snapshot. If that fails, so does
-        # every later rollback and start (volume_snapshot_rollback in PVE::Storage::LvmThinPlugin).
-        first = re.search(rf"lvm rollback '(\S+)/snap_(\S+)_{name}' error", error.message)
-        later = re.search(r"lvremove '(\S+)/(\S+)' error: +Failed to find logical", error.message)
-        if found := first or later:
-            group, volume = found.groups()
-            change.warn(f"{volume} is removed; before you create it, check that its pool has room")
-            create = f"lvcreate -kn -n {volume} -s {group}/snap_{volume}_{name}"
-            change.rollback_repairs.insert(0, create)
         raise
     change.warnings += rollback_warnings(ct, snapshot)
     return step
@@ -1347,7 +1338,7 @@ class Change:
         self.steps: list[Step] = []  # the commands that were started and not undone
         self.warnings: list[str] = []
         self.repairs: list[str] = []  # commands that are left for an administrator
-        self.rollback_repairs: list[str] = []  # these come first if it has left the lock rollback
+        self.rollback_repair = ""  # this comes first if the change has left the lock rollback
         self.should_run = False  # if so, pct start is advised for a container that is left stopped
 
     @property
@@ -1518,29 +1509,48 @@ class Change:
         """Return the end of the advice: the commands that unlock the container, and the repairs."""
         where = f"When no task is using VM {self.vm_id}, run on node '{self.node.name}'"
         if any(ct.conf.lock == "rollback" for ct in locked):
-            line = if_still_locked(self.vm_id, "rollback", [*self.rollback_repairs, *repairs])
-            return f"{RESUME} A failed rollback may first need another unlock. {where}: {line}"
+            line = " && ".join([self.rollback_repair, *repairs])
+            start = " If only the start fails, repeat only the start." if repairs else ""
+            return f"Check that the storage has room. {PASTE_AGAIN}{start} {where}: {line}"
         unlocks = [f"pct unlock {ct.vm_id}" for ct in locked if ct.conf.lock != "create"]
         line = "; ".join(dict.fromkeys([*unlocks, *repairs]))
         return f"{where}: {line}" if line else ""
 
 
-RESUME = "If a command after the grep fails, fix the cause and resume at that command."
+PASTE_AGAIN = "If the command line fails, fix the cause and paste the whole line again."
 
 
-def if_still_locked(vm_id: int, lock: str, commands: list[str]) -> str:
-    """Guard commands that destroy data: advice may be pasted twice, or days later."""
+def if_still_locked(vm_id: int, lock: str, repair: str, first: Sequence[str] = ()) -> str:
+    """Guard a repair that destroys data: advice may be pasted twice, or days later.
+
+    If the repair fails, the lock is set again. That prevents a start, and allows the next paste.
+    """
     check = f"pct config {vm_id} | grep -x 'lock: {lock}'"  # pct unlock would remove any lock
-    return " && ".join([check, f"pct unlock {vm_id}", *commands])
+    attempt = f"{{ {repair} || {{ pct set {vm_id} --lock {lock}; false; }}; }}"
+    return " && ".join([check, *first, f"pct unlock {vm_id}", attempt])
+
+
+def line_to_finish_rollback(ct: Container, name: str, known: dict[str, Storage]) -> str:
+    # LVM-thin removes a volume, and then creates it from the snapshot. While it is missing, every
+    # rollback and start fails (volume_snapshot_rollback in PVE::Storage::LvmThinPlugin).
+    create_missing = []
+    for disk in ct.snapshots()[name].disks.values():
+        storage, _, volume = disk.volume.partition(":")
+        if storage in known and known[storage].kind == "lvmthin":
+            group, volume = map(shlex.quote, [known[storage].options.get("vgname", ""), volume])
+            create = f"lvcreate -kn -n {volume} -s {group}/snap_{volume}_{name}"
+            create_missing.append(f"{{ lvs {group}/{volume} || {create}; }}")
+    return if_still_locked(ct.vm_id, "rollback", f"pct rollback {ct.vm_id} {name}", create_missing)
 
 
 def how_to_delete_half_made(ct: Container) -> str:
     """A half-made clone that is only unlocked can start at boot, with its source's address."""
-    unprotect = [f"pct set {ct.vm_id} --protection 0"] if ct.conf.flag("protection") else []
-    line = if_still_locked(ct.vm_id, "create", [*unprotect, f"pct destroy {ct.vm_id}"])
+    # Without rootfs, pct set writes the setting and then fails, so its exit status is ignored.
+    delete = f"pct set {ct.vm_id} --protection 0; pct destroy {ct.vm_id}"
+    line = if_still_locked(ct.vm_id, "create", delete)
     return (
         f"If VM {ct.vm_id} keeps the lock create without a task, it is half-made, so delete it on"
-        f" node '{ct.node.name}' ({line}). {RESUME}"
+        f" node '{ct.node.name}' ({line}). {PASTE_AGAIN}"
     )
 
 

@@ -2332,11 +2332,11 @@ def test_the_advice_for_a_half_made_clone_deletes_it(api, protection):
     response = clone_and_meanwhile(
         api, lambda: api.host.add(105, lock="create", protection=protection)
     )
-    unprotect = "pct set 105 --protection 0 && " if protection else ""
-    unlock = "pct config 105 | grep -x 'lock: create' && pct unlock 105"
-    details = Mentions(
-        "keeps the lock create", f"({unlock} && {unprotect}pct destroy 105)", "resume"
+    line = (
+        "pct config 105 | grep -x 'lock: create' && pct unlock 105 && { pct set 105 --protection 0;"
+        " pct destroy 105 || { pct set 105 --lock create; false; }; }"
     )
+    details = Mentions("keeps the lock create", f"({line})", "paste the whole line again")
     assert_error(response, 500, "unknown", details=details, data=STOPPED_CLONE)
     assert response.body["details"].endswith("'proxmox': pct unlock 104")
 
@@ -2344,8 +2344,7 @@ def test_the_advice_for_a_half_made_clone_deletes_it(api, protection):
 def paste_advice(api, response):
     """Run the first command line of an error's advice in a shell on the simulated host."""
     found = re.search(r"on node 'proxmox'(?: \((.*?)\)|: (.*))", response.body["details"])
-    environment = {"PATH": str(api.host.directory / "bin")}
-    subprocess.run(["sh", "-c", found[1] or found[2]], env=environment, timeout=60, check=False)
+    return run(["sh", "-c", found[1] or found[2]], env={"PATH": str(api.host.directory / "bin")})
 
 
 @table("lock", {"unlocked": None, "in a backup": "backup"})
@@ -2359,6 +2358,21 @@ def test_pasted_advice_deletes_a_half_made_clone_but_not_the_next_with_its_id(ap
     before = api.host.config(105)
     paste_advice(api, response)
     assert api.host.config(105) == before
+
+
+@table("disks", {"with its root disk": {}, "without one": {"rootfs": None}})
+def test_a_protected_half_made_clone_stays_locked_until_pasted_advice_deletes_it(api, disks):
+    api.host.add(104)
+    api.host.inject("clone", 104, exit_status=-signal.SIGKILL)
+    response = clone_and_meanwhile(
+        api, lambda: api.host.add(105, lock="create", protection=1, **disks)
+    )
+    api.host.inject("destroy", 105, stderr=IN_USE)
+    assert paste_advice(api, response).returncode != 0
+    assert api.host.config(105)["lock"] == "create"
+    api.host.clear_fault("destroy", 105)
+    assert paste_advice(api, response).returncode == 0
+    assert not api.host.exists(105)
 
 
 def test_advice_appears_once(api):
@@ -5209,8 +5223,14 @@ def test_a_lock_that_a_change_leaves_comes_with_advice(api, command, lock, runni
     assert re.search(state, response.body["details"])
 
 
-UNLOCK_ROLLBACK = "pct config 104 | grep -x 'lock: rollback' && pct unlock 104"
-REPEAT_ROLLBACK = f"{UNLOCK_ROLLBACK} && pct rollback 104 old"
+CHECK_ROLLBACK = "pct config 104 | grep -x 'lock: rollback'"
+CREATE_ROOT_DISK = (
+    "{ lvs pve/vm-104-disk-0 || lvcreate -kn -n vm-104-disk-0 -s pve/snap_vm-104-disk-0_old; }"
+)
+FINISH_ROLLBACK = (
+    "pct unlock 104 && { pct rollback 104 old || { pct set 104 --lock rollback; false; }; }"
+)
+REPEAT_ROLLBACK = f"{CHECK_ROLLBACK} && {CREATE_ROOT_DISK} && {FINISH_ROLLBACK}"
 
 
 def test_a_rollback_that_fails_midway_says_why_and_how_the_container_runs_again(fail_change):
@@ -5221,24 +5241,51 @@ def test_a_rollback_that_fails_midway_says_why_and_how_the_container_runs_again(
     details = Mentions("volumes may be rolled back", "cause")
     assert_error(response, 409, "incomplete", error=reason, details=details)
     assert response.body["details"].endswith(f": {REPEAT_ROLLBACK} && pct start 104")
-    assert response.body["details"] == Mentions("before a start", "resume at", "check its data")
+    assert response.body["details"] == Mentions(
+        "before a start", "paste the whole line again", "check its data"
+    )
 
 
-def fail_rollback_midway(api):
-    api.host.add(104, running=True, snapshots=["old"])
+def fail_rollback_midway(api, **disks):
+    api.host.add(104, running=True, snapshots=["old"], **disks)
+    api.host.fill_volume("pve/vm-104-disk-0", 8, 1)
     api.host.inject("rollback", 104, stderr=IN_USE, lock="rollback", **STOPS)
     return change(api, "rollback")
 
 
-def test_pasted_advice_starts_a_container_only_after_a_whole_rollback(api):
+@table("lock", {"it fails midway": "rollback", "it is refused before it locks": None})
+def test_pasted_advice_starts_a_container_only_after_a_whole_rollback(api, lock):
     response = fail_rollback_midway(api)
+    api.host.inject("rollback", 104, stderr=IN_USE, lock=lock)
     attempt = ["pct config 104", "pct unlock 104", "pct rollback 104 old"]
-    paste_advice(api, response)
-    assert api.host.changes()[1:] == attempt
+    failed = [*attempt, "pct set 104 --lock rollback"]
+    assert paste_advice(api, response).returncode != 0
+    assert api.host.changes()[1:] == failed
+    assert api.host.config(104)["lock"] == "rollback"
     api.host.clear_fault("rollback", 104)
-    paste_advice(api, response)
-    assert api.host.changes()[1:] == [*attempt, *attempt, "pct start 104"]
+    assert paste_advice(api, response).returncode == 0
+    assert api.host.changes()[1:] == [*failed, *attempt, "pct start 104"]
     assert api.host.is_running(104)
+
+
+def test_pasted_advice_creates_only_a_missing_thin_volume_and_does_so_before_it_unlocks(api):
+    response = fail_rollback_midway(api, mp0="second:vm-104-disk-1,mp=/srv,size=8G")
+    api.host.clear_fault("rollback", 104)
+    api.host.fill_volume("other/snap_vm-104-disk-1_old", 8, None)
+    api.host.inject("lvcreate", "all", exit_status=5, stderr=THIN_POOL_IS_FULL)
+    assert paste_advice(api, response).returncode != 0
+    assert api.host.changes()[1:] == ["pct config 104"]
+    api.host.clear_fault("lvcreate", "all")
+    assert paste_advice(api, response).returncode == 0
+    create = ["lvcreate", "-kn", "-n", "vm-104-disk-1", "-s", "other/snap_vm-104-disk-1_old"]
+    assert [call.argv for call in api.host.calls("lvcreate")] == [create, create]
+    assert api.host.is_running(104)
+
+
+def test_pasted_advice_does_not_run_the_name_of_a_volume(api):
+    paste_advice(api, fail_rollback_midway(api, rootfs="local-lvm:vm-104-a;dmesg,size=8G"))
+    assert [call.argv for call in api.host.calls("lvs")] == [["lvs", "pve/vm-104-a;dmesg"]]
+    assert api.host.calls("dmesg") == []
 
 
 @table("lock", {"unlocked": None, "in a backup": "backup"})
@@ -5307,32 +5354,41 @@ def test_a_rollback_that_has_lost_a_thin_volume_says_how_to_create_it(
     api, container, name, start_again
 ):
     api.host.add(104, snapshots=[name], **container)
-    snapshot = f"pve/snap_vm-104-disk-1_{name}"
-    stdout = '  Logical volume "vm-104-disk-1" successfully removed.\n'
+    snapshot = f"pve/snap_vm-104-disk-0_{name}"
+    stdout = '  Logical volume "vm-104-disk-0" successfully removed.\n'
     stderr = f"lvm rollback '{snapshot}' error:   {THIN_POOL_IS_FULL} threshold.\n"
     api.host.inject("rollback", 104, stdout=stdout, stderr=stderr, lock="rollback", **STOPS)
     response = change(api, "rollback", snapshot_name=name)
-    assert_error(response, 409, "incomplete", details=Mentions("vm-104-disk-1", "has room"))
-    repair = f"lvcreate -kn -n vm-104-disk-1 -s {snapshot} && pct rollback 104 {name}"
-    assert response.body["details"].endswith(
-        f"'proxmox': {UNLOCK_ROLLBACK} && {repair}{start_again}"
-    )
+    assert_error(response, 409, "incomplete", details=Mentions("has room"))
+    details = response.body["details"]
+    assert details.endswith(f"'proxmox': {REPEAT_ROLLBACK.replace('old', name)}{start_again}")
+    assert ("repeat only the start" in details) == bool(start_again)
 
 
 @table(
-    "reason, is_lost",
+    "reason",
     {
-        "it is lost": ('Failed to find logical volume "pve/vm-104-disk-0"', True),
-        "it is in use": ("Logical volume pve/vm-104-disk-0 contains a filesystem in use.", False),
+        "it is lost": 'Failed to find logical volume "pve/vm-104-disk-0"',
+        "it is in use": "Logical volume pve/vm-104-disk-0 contains a filesystem in use.",
+        "it may be lost": "received interrupt",
     },
 )
-def test_a_later_rollback_also_says_how_to_create_a_lost_thin_volume(api, reason, is_lost):
+def test_the_repair_of_a_thin_volume_does_not_depend_on_the_error(api, reason):
     api.host.add(104, snapshots=["old"])
     stderr = f"lvremove 'pve/vm-104-disk-0' error:   {reason}\n"
     api.host.inject("rollback", 104, stderr=stderr, lock="rollback")
-    create = " && lvcreate -kn -n vm-104-disk-0 -s pve/snap_vm-104-disk-0_old" if is_lost else ""
+    assert change(api, "rollback").body["details"].endswith(f"'proxmox': {REPEAT_ROLLBACK}")
+
+
+@pytest.mark.parametrize(
+    "volume", ["local-zfs:subvol-104-disk-0", "ceph:vm-104-disk-0", "gone:vm-104-disk-0", "/srv"]
+)
+def test_the_repair_of_a_rollback_creates_only_thin_volumes_of_the_snapshot(api, volume):
+    api.host.add(104, mp0="local-lvm:vm-104-disk-1,mp=/srv,size=8G")
+    api.host.append_to_config(104, "", "[old]", f"rootfs: {volume},size=8G")
+    api.host.inject("rollback", 104, stderr=IN_USE, lock="rollback")
     details = change(api, "rollback").body["details"]
-    assert details.endswith(f"'proxmox': {UNLOCK_ROLLBACK}{create} && pct rollback 104 old")
+    assert details.endswith(f"'proxmox': {CHECK_ROLLBACK} && {FINISH_ROLLBACK}")
 
 
 LOST_VOLUME = f"lvm rollback 'pve/snap_vm-104-disk-0_old' error:   {THIN_POOL_IS_FULL}"
@@ -5340,7 +5396,7 @@ LOST_VOLUME = f"lvm rollback 'pve/snap_vm-104-disk-0_old' error:   {THIN_POOL_IS
 
 def test_without_the_lock_neither_lvcreate_nor_a_rollback_is_advised(fail_change):
     details = fail_change("rollback", False, LOST_VOLUME, {}).body["details"]
-    assert details == Mentions("vm-104-disk-0 is removed")
+    assert "is removed" not in details
     assert "run on node" not in details
 
 
@@ -5834,9 +5890,27 @@ def test_the_ha_state_error_drops_only_the_start_from_the_repair_of_a_rollback(a
         api.host.wait_until_held("rollback", 104)
         api.host.set_ha(104, ("stopped", "error"))
     details = request.result().body["details"]
-    create = "lvcreate -kn -n vm-104-disk-0 -s pve/snap_vm-104-disk-0_old"
     assert details == Mentions("--state disabled")
-    assert details.endswith(f": {UNLOCK_ROLLBACK} && {create} && pct rollback 104 old")
+    assert details.endswith(f": {REPEAT_ROLLBACK}")
+
+
+def test_a_rollback_waits_for_the_storages_once_ha_has_stopped_its_container(api):
+    api.host.add(104, snapshots=["old"], **RUNNING_UNDER_HA)
+    path = api.host.pve / "storage.cfg"
+    with api.host.hold("ha", 104):
+        request = api.background(change, api, "rollback")
+        api.host.wait_until_held("ha", 104)
+        saved = path.rename(path.with_suffix(".saved"))
+        os.mkfifo(path)
+
+    def open_once_it_is_read():
+        with contextlib.suppress(OSError):
+            return os.open(path, os.O_WRONLY | os.O_NONBLOCK)
+
+    with open(wait_until(open_once_it_is_read), "w"):  # the first reading hangs, and times out
+        saved.rename(path)
+        assert_success(request.result(), "Rolled back VM 104 to snapshot 'old'")
+    assert api.host.is_running(104)
 
 
 def test_a_reboot_waits_for_ha_like_a_start(start):
@@ -7812,6 +7886,25 @@ def test_a_node_that_goes_down_in_a_command_may_keep_its_lock(start, kind, volum
     assert advice == MAY_STAY_LOCKED
     assert advice.partition("locked")[0] == volumes
     assert "pct unlock" not in advice
+
+
+@pytest.mark.parametrize("failed_readings", [0, 1, 2])
+def test_a_node_that_returns_late_is_never_advised_to_unlock_without_the_rollback(
+    start, tmp_path, failed_readings
+):
+    api = start(nodes=NODES, constants={"OUTAGE_SECONDS": 0})
+    api.host.add(104, node="pve2", running=True, snapshots=["old"])
+    api.host.inject("rollback", 104, exit_status=-signal.SIGTERM, lock="rollback", **STOPS)
+    for number in range(failed_readings):  # each of these files ends one login
+        (tmp_path / f"down.{number}").touch()
+    with api.host.hold("rollback", 104):
+        request = api.background(change, api, "rollback")
+        api.host.wait_until_held("rollback", 104)
+        api.host.set_bashrc(f'for f in "{tmp_path}"/down.*; do rm "$f" 2>&- && exit 255; done')
+    body = request.result().body
+    assert (body["outcome"], list(tmp_path.glob("down.*"))) == ("unknown", [])
+    lines = [f"{REPEAT_ROLLBACK} && pct start 104"] if failed_readings < 2 else []
+    assert re.findall("run on node 'pve2': (.*)", body["details"]) == lines
 
 
 def test_the_advice_names_a_possible_lock_before_the_commands_that_would_fail_under_it(start):

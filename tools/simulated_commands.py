@@ -1,4 +1,4 @@
-"""The commands of a simulated Proxmox VE host: pct, ha-manager, lvs, zfs, df, dmesg and ssh.
+"""The commands of a simulated Proxmox VE host: pct, ha-manager, LVM, zfs, df, dmesg and ssh.
 
 Each command is a script in the host's `bin` directory. All state is in files below the host's
 directory, which `simulated_host.Host` creates and describes.
@@ -417,6 +417,8 @@ def pct_set(options, vm_id):
             value = set_option(value, "hwaddr", random_mac())
         container.config[name] = value
     container.save()
+    if "rootfs" not in container.config:  # as in a half-made clone
+        raise CommandError("missing 'rootfs' configuration")
 
 
 def pct_resize(options, vm_id, disk, size):
@@ -641,7 +643,7 @@ PCT_COMMANDS = {
 }
 # The simulated options. Before you add one, check that the real pct has it.
 PCT_OPTIONS = {
-    "set": ["cores", "memory", "swap", "net0"],
+    "set": ["cores", "memory", "swap", "net0", "lock", "protection"],
     "snapshot": ["description"],
     "rollback": ["start"],
     "clone": ["hostname", "storage", "full", "pool", "snapname"],
@@ -704,7 +706,24 @@ def end_with(fault):
     return fault["exit_status"]
 
 
-# zfs, df and dmesg
+# lvcreate, zfs, df and dmesg
+
+
+def lvcreate(arguments):
+    """Create a thin volume from its snapshot, as repair advice does; see `Host.fill_volume`."""
+    log_call()
+    if len(arguments) != 5 or arguments[:2] != ["-kn", "-n"] or arguments[3] != "-s":
+        raise CommandError(f"not simulated: lvcreate {' '.join(arguments)}", 3)
+    if fault := injected_fault("lvcreate", "all"):
+        return end_with(fault)
+    volume, (group, snapshot) = arguments[2], arguments[4].split("/")
+    prefix = f"{ROOT}/state/pool.{this_node()}.{group}."
+    if os.path.exists(prefix + volume):
+        raise CommandError(f'  Logical Volume "{volume}" already exists', 5)
+    if not os.path.exists(prefix + snapshot):
+        raise CommandError(f"  Snapshot origin LV {snapshot} not found", 5)
+    write_file(prefix + volume, read_file(prefix + snapshot))
+    return 0
 
 
 def zfs(arguments):
@@ -762,6 +781,7 @@ cat "$root/spare/call.$$" >>"$root/calls"
 # Print the requested columns of a thin pool or volume, with sizes in bytes.
 LVS = r"""
 [ ! -e "$root/faults/lvs.all" ] || exec "$root/lib/lvs"
+[ $# != 1 ] || set -- --noheadings --nosuffix --units=b -o lv_attr "$1"  # from repair advice
 [ "$# $1 $2 $3 $4" = "6 --noheadings --nosuffix --units=b -o" ] ||
     { echo "not simulated: lvs $*" >&2; exit 3; }
 pool=$root/state/pool.$node.${6%/*}.${6#*/}
@@ -814,6 +834,7 @@ COMMANDS = {
     "pct": pct,
     "ha-manager": ha_manager,
     "lvs": lvs,
+    "lvcreate": lvcreate,
     "zfs": zfs,
     "df": df,
     "dmesg": dmesg,

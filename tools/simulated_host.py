@@ -473,9 +473,10 @@ class Host:
         """Make a command print this output and exit with this status, until `clear_fault`.
 
         `command` and `target` are a pct command and a container id, ("ssh", node),
-        or "list", "lvs" or "dmesg" with "all". A negative exit status is a signal. The command does
-        its normal work first only if `works` is true. `lock` and `running` are the state in which
-        it leaves the container. With ("ha-start", id), HA fails to start a container and gives up.
+        or "list", "lvs", "lvcreate" or "dmesg" with "all". A negative exit status is a signal.
+        The command does its normal work first only if `works` is true. `lock` and `running` are the
+        state in which it leaves the container.
+        With ("ha-start", id), HA fails to start a container and gives up.
         With ("clone-setup", id), a clone fails after the copy, and pct removes it.
         """
         fault = {
