@@ -96,7 +96,7 @@ MAX_HEAD = 32768  # bytes of a request line and its headers
 MAX_BODY = 65536  # bytes of a body
 MAX_CONFIG = 1 << 20  # bytes of the configuration file
 MAX_TABLE = 1 << 20  # bytes of a table in /proc/PID/net; reading one takes quadratic time
-MAX_DETAILS = 4000  # characters of a command's output in a response
+MAX_DETAILS = 4000  # characters of a command's output in a response, and of warnings in the log
 MAX_CLIENTS = 5000  # clients that the rate limiter counts one by one
 MAX_OPERATIONS = 1000  # in each history, and that may wait without a client
 MAX_QUEUE = 100  # operations that may run or wait for one container
@@ -1944,6 +1944,8 @@ def log_result(operation: Operation, result: Result) -> None:
     if result.error and result.outcome != NOTHING_DONE:
         details = result.error.get("details", result.error["error"])
         log.warning("%s: %s: %s", name, result.outcome, details)
+    if result.warnings and not result.error:  # the daemon's own follow pct's, so keep the end
+        log.info("%s: warnings: %s", name, redact("\n".join(result.warnings))[-MAX_DETAILS:])
     try:
         if operation.route.scales and operation.process == operations.process:
             count_scaling(operation.route.scales, operation.vm_id, result.status)

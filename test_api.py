@@ -8425,6 +8425,29 @@ def test_the_access_log_has_a_line_for_each_request(start):
     assert api.log("access_log") == Matches(line)
 
 
+def logged_warnings(api):
+    assert api.stop() == 0  # by then, the logs are complete
+    return re.findall(r"(?m)^\S+ (\w+) change \w+, .*?: warnings: (.*)", api.log())
+
+
+def test_the_main_log_has_the_warnings_of_a_successful_change(start):
+    api = start()
+    api.host.add(104, running=True, protection=1, net0="name=eth0,ip=192.0.2.4/24")
+    assert change(api, "set").status == 200
+    warnings = change(api, "clone").body["data"]["warnings"]
+    assert warnings == [Mentions("protected"), Mentions("not started")]
+    assert logged_warnings(api) == [("INFO", r"\n".join(warnings))]
+
+
+def test_only_the_end_of_long_warnings_is_logged_and_no_part_of_a_key(start):
+    api = start()
+    api.host.add(104)
+    filler = "x" * (module.MAX_DETAILS - len("[API key]"))
+    api.host.add_noise(f"an earlier warning\n{KEY}{filler}\n")
+    assert change(api, "set").status == 200
+    assert logged_warnings(api) == [("INFO", f"[API key]{filler}")]
+
+
 def test_an_incomplete_change_is_in_the_error_log(start):
     api = start()
     api.host.add(104)
