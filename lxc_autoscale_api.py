@@ -5964,7 +5964,7 @@ def build_config(document: Document, credential: str) -> Config:
     try:
         return replace(new, tls=load_tls(new.server))
     except ValueError as error:
-        document.reject("server.tls_certificate", f"and server.tls_key {error}")
+        document.reject("server.tls_certificate", f"and server.tls_key cannot be used: {error}")
         return new
 
 
@@ -6011,11 +6011,11 @@ def load_tls(server: ServerConfig) -> ssl.SSLContext | None:
     context.minimum_version = ssl.TLSVersion.TLSv1_2
     context.options |= ssl.OP_NO_RENEGOTIATION  # it costs the server more than the client
     if not is_readable(certificate) or not is_readable(key):
-        raise ValueError("must both be set, and name readable files")
+        raise ValueError("the paths must both be set, and name readable files")
     try:
         context.load_cert_chain(certificate, key, "")  # a key with a passphrase is an error
     except OSError as error:
-        raise ValueError(f"are not a certificate and its key in PEM format: {error}") from None
+        raise ValueError(f"the files must be in PEM format, and belong together: {error}") from None
     return context
 
 
@@ -6361,14 +6361,17 @@ def renew_certificate() -> None:
     last_error = ""  # a failure that lasts is logged once
     while True:
         time.sleep(CERTIFICATE_SECONDS)
-        try:
-            with reloading:
+        with reloading:
+            files = f"{config.server.tls_certificate} and {config.server.tls_key}"
+            try:
                 apply_config(replace(config, tls=load_tls(config.server)))
-            last_error = ""
-        except (ValueError, ApiError) as error:
-            if str(error) != last_error:
-                log.error("the old certificate stays in use: the new one and its key %s", error)
-            last_error = str(error)
+                if last_error and config.tls:  # a warning, so that the error log shows the end
+                    log.warning("%s can be loaded again, and that certificate is in use", files)
+                last_error = ""
+            except (ValueError, ApiError) as error:
+                if str(error) != last_error:
+                    log.error("cannot load %s; the old certificate stays in use: %s", files, error)
+                last_error = str(error)
 
 
 def serve(path: str) -> int:

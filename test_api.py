@@ -9146,6 +9146,24 @@ def test_a_lasting_failure_to_read_the_certificate_is_logged_once(start, certifi
     wait_until(lambda: api.log("error_log").count(failure) == 2)
 
 
+def test_a_key_that_does_not_match_is_logged_with_its_files_and_so_is_the_end_of_that(
+    start, certificate, tmp_path
+):
+    api = start(server=tls_settings(certificate), constants={"CERTIFICATE_SECONDS": 0.01})
+    renewed = make_certificate(tmp_path, "renewed")
+    files = f"{certificate.pem} and {certificate.key}"
+    os.rename(renewed.pem, certificate.pem)
+    api.wait_for_log("belong together", "error_log")
+    os.rename(renewed.key, certificate.key)
+    api.wait_for_log("loaded again", "error_log")
+    assert served_name(tls_client(api, certificate)) == "renewed"
+    assert api.stop() == 0
+    assert [line for line in api.log("error_log").splitlines() if "certificate" in line] == [
+        Mentions(f"ERROR cannot load {files}; the old certificate stays in use"),
+        Mentions(f"WARNING {files} can be loaded again"),
+    ]
+
+
 def test_a_reload_replaces_the_certificate_and_can_turn_tls_off(start, certificate, tmp_path):
     api = start(server=tls_settings(certificate), constants={"CERTIFICATE_SECONDS": 3600})
     renewed = make_certificate(tmp_path, "renewed")
