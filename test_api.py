@@ -10009,6 +10009,14 @@ def test_the_readmes_filter_for_one_tag_keeps_the_name(tmp_path):
     assert result.returncode == 0, result.stdout + result.stderr
 
 
+def test_the_readmes_repair_of_a_rollback_is_the_one_that_the_daemon_advises():
+    readme = " ".join((HERE / "README.md").read_text().split())
+    for name, value in {"ID": "104", "NAME": "old", "VG": "pve", "VOL": "vm-104-disk-0"}.items():
+        readme = readme.replace(name, value)
+    assert CREATE_ROOT_DISK.strip("{ ;}") in readme
+    assert f"{CHECK_ROLLBACK} && {FINISH_ROLLBACK}" in readme
+
+
 def test_the_readmes_links_lead_to_its_headings():
     readme = (HERE / "README.md").read_text()
     headings = re.findall(r"(?m)^#+ (.*)", readme.lower())
