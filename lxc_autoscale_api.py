@@ -1520,14 +1520,14 @@ class Change:
 PASTE_AGAIN = "If the command line fails, fix the cause and paste the whole line again."
 
 
-def if_still_locked(vm_id: int, lock: str, repair: str, first: Sequence[str] = ()) -> str:
+def if_still_locked(vm_id: int, lock: str, repair: str, before_unlock: Sequence[str] = ()) -> str:
     """Guard a repair that destroys data: advice may be pasted twice, or days later.
 
     If the repair fails, the lock is set again. That prevents a start, and allows the next paste.
     """
     check = f"pct config {vm_id} | grep -x 'lock: {lock}'"  # pct unlock would remove any lock
     attempt = f"{{ {repair} || {{ pct set {vm_id} --lock {lock}; false; }}; }}"
-    return " && ".join([check, *first, f"pct unlock {vm_id}", attempt])
+    return " && ".join([check, *before_unlock, f"pct unlock {vm_id}", attempt])
 
 
 def line_to_finish_rollback(ct: Container, name: str, known: dict[str, Storage]) -> str:
@@ -1537,7 +1537,8 @@ def line_to_finish_rollback(ct: Container, name: str, known: dict[str, Storage])
     for disk in ct.snapshots()[name].disks.values():
         storage, _, volume = disk.volume.partition(":")
         if storage in known and known[storage].kind == "lvmthin":
-            group, volume = map(shlex.quote, [known[storage].options.get("vgname", ""), volume])
+            group = shlex.quote(known[storage].options.get("vgname", ""))
+            volume = shlex.quote(volume)
             create = f"lvcreate -kn -n {volume} -s {group}/snap_{volume}_{name}"
             create_missing.append(f"{{ lvs {group}/{volume} || {create}; }}")
     return if_still_locked(ct.vm_id, "rollback", f"pct rollback {ct.vm_id} {name}", create_missing)
@@ -1944,7 +1945,8 @@ def log_result(operation: Operation, result: Result) -> None:
     if result.error and result.outcome != NOTHING_DONE:
         details = result.error.get("details", result.error["error"])
         log.warning("%s: %s: %s", name, result.outcome, details)
-    if result.warnings and not result.error:  # the daemon's own follow pct's, so keep the end
+    if result.warnings and not result.error:
+        # The end has the daemon's own warnings. Redact first, because the cut may split a key.
         log.info("%s: warnings: %s", name, redact("\n".join(result.warnings))[-MAX_DETAILS:])
     try:
         if operation.route.scales and operation.process == operations.process:
@@ -6365,7 +6367,7 @@ def renew_certificate() -> None:
             files = f"{config.server.tls_certificate} and {config.server.tls_key}"
             try:
                 apply_config(replace(config, tls=load_tls(config.server)))
-                if last_error and config.tls:  # a warning, so that the error log shows the end
+                if last_error and config.tls:  # as a warning, this also reaches the error log
                     log.warning("%s can be loaded again, and that certificate is in use", files)
                 last_error = ""
             except (ValueError, ApiError) as error:
