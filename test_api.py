@@ -10017,6 +10017,15 @@ def test_the_readmes_repair_of_a_rollback_is_the_one_that_the_daemon_advises():
     assert f"{CHECK_ROLLBACK} && {FINISH_ROLLBACK}" in readme
 
 
+def test_the_readmes_deletion_of_a_half_made_clone_is_the_one_that_the_daemon_advises(api):
+    api.host.add(104)
+    api.host.inject("clone", 104, exit_status=-signal.SIGKILL)
+    response = clone_and_meanwhile(api, lambda: api.host.add(105, lock="create"))
+    (block,) = re.findall(r"```sh\n([^`]*pct destroy[^`]*)```", (HERE / "README.md").read_text())
+    line = " ".join(block.replace("ID", "105").split())
+    assert f"({line})" in response.body["details"]
+
+
 def test_the_readmes_links_lead_to_its_headings():
     readme = (HERE / "README.md").read_text()
     headings = re.findall(r"(?m)^#+ (.*)", readme.lower())
