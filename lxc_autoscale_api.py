@@ -1661,6 +1661,8 @@ def carry_out(operation: Operation) -> Result:
             operations.reserve_id(operation, *free_ids())
         before = {each: fetch_container(node, each) for each in operation.vm_ids}
         refuse_if_replaced(before[vm_id], operation)
+        if at_risk := volumes_at_risk(before[vm_id], operation):
+            check_shared_volumes(at_risk, operation)
         record_begun(operation)
     except ApiError as error:
         return failure(error, NOTHING_DONE)
@@ -1681,6 +1683,40 @@ def refuse_if_replaced(ct: Container, operation: Operation) -> None:
     if ct.mac_addresses() != macs and not ct.mac_addresses() & macs:
         reason = "its MAC addresses changed while this request was queued"
         raise ApiError(409, f"VM {ct.vm_id} seems to have been replaced: {reason}")
+
+
+def volumes_at_risk(ct: Container, operation: Operation) -> set[VolumeID]:
+    """Return the volumes that a rollback resets, whoever owns them, or that a deletion destroys."""
+    if operation.route.call is roll_back:
+        snapshot = ct.snapshots().get(operation.parameters["snapshot_name"])
+        return snapshot.volumes("rootfs|mp[0-9]+") if snapshot else set()
+    if operation.route.call is delete_clone:  # see destroy_lxc_container in PVE::LXC
+        keys = "rootfs|(mp|unused)[0-9]+"
+        volumes = ct.conf.volumes(keys) | ct.conf_after_restart().volumes(keys)
+        return {volume for volume in volumes if volume.owner in (ct.vm_id, None)}
+    return set()
+
+
+def check_shared_volumes(at_risk: set[VolumeID], operation: Operation) -> None:
+    """Apply the restrictions to the owners and the protected containers that mount such volumes."""
+    route, protected = operation.route, config.containers.protected
+    owners = {volume.owner for volume in at_risk if volume.owner}
+    for vm_id in sorted({*protected, *owners} - {operation.vm_id}):
+        try:
+            other = find(vm_id, on_any_node=True).conf
+        except NoSuchContainer:
+            continue
+        for key, disk in other.disks.items():
+            volume = parse_volume(disk.volume)
+            only_reads = BOOLEANS.get(parse_properties(other.values[key]).get("ro", "").lower())
+            is_harmed = route.call is delete_clone or not only_reads  # a reader loses no writes
+            if volume in at_risk and (vm_id == volume.owner or (vm_id in protected and is_harmed)):
+                try:
+                    check_change(route, {"vm_id": vm_id})
+                    confine(operation.key, route, {"vm_id": vm_id})
+                except ApiError as error:
+                    harm = f"VM {vm_id} would lose data on the shared volume {disk.volume}"
+                    raise ApiError(error.status, f"{error.message}; {harm}") from None
 
 
 def find_clone_macs(result: Result) -> set[str] | None:
@@ -3236,6 +3272,20 @@ class Disk(NamedTuple):
         return None if self.volume.startswith("/") else self.volume.partition(":")[0]
 
 
+class VolumeID(NamedTuple):
+    storage: str
+    owner: int | None  # a guest's id; None if the storage has an unknown form of names
+    name: str
+
+
+def parse_volume(text: str) -> VolumeID:
+    """Parse `local:104/data.raw` or `tank:subvol-104-disk-1` (parse_volname in PVE::Storage)."""
+    storage, _, path = text.partition(":")
+    *_, directory, name = f"/{path}".split("/")  # a linked clone's path begins with its template's
+    in_name = re.match("[a-z]+-([0-9]+)-", name)
+    return VolumeID(storage, to_int(directory) or to_int(in_name[1] if in_name else None), name)
+
+
 class Section(NamedTuple):
     """A container's own settings, or those of one of its snapshots. Sizes are in bytes."""
 
@@ -3262,6 +3312,12 @@ class Section(NamedTuple):
 
     def size(self, disk: str) -> int | None:
         return self.disks[disk].size if disk in self.disks else None
+
+    def volumes(self, keys: str) -> set[VolumeID]:
+        """Return the volumes of the settings that match a pattern, without bind mounts."""
+        lines = (value for key, value in self.values.items() if re.fullmatch(keys, key))
+        texts = (parse_properties(line, default_key="volume").get("volume", "") for line in lines)
+        return {parse_volume(text) for text in texts if not text.startswith("/")}
 
     def network_options(self, name: str) -> list[str]:
         return [options[name] for options in self.networks.values() if name in options]
@@ -3748,14 +3804,14 @@ class NoSuchContainer(ApiError):
         super().__init__(404, message)
 
 
-def _find(vm_id: int) -> Container:
+def _find(vm_id: int, on_any_node: bool = False) -> Container:
     """Return a container with its configuration, or raise NoSuchContainer.
 
     While Proxmox replaces the file, or moves it to another node, it is missing for some
     milliseconds. The list of guests still has the container.
     """
     for _ in attempts(2):
-        nodes = _cluster().managed_nodes()
+        nodes = _cluster().nodes if on_any_node else _cluster().managed_nodes()
         for node in nodes:
             text = read_text(pve_path(f"nodes/{node.name}/lxc/{vm_id}.conf"))
             if text:

@@ -15,7 +15,7 @@ The sections, each of which begins with a comment, come in this order:
     set-up      fixtures, helpers, the released values of the limits
     changes     the commands of each change, scaling, snapshots, clones
     requests    read endpoints, parameters, HTTP, connections, authentication, resource pools,
-                rate limiting
+                shared volumes, rate limiting
     failures    errors of pct, Proxmox HA, the queue, stopping the daemon, operations across a
                 restart, files that are replaced or hang, the health check, clusters
     operation   metrics, logs, the configuration file, the command line, TLS, systemd
@@ -4538,6 +4538,152 @@ def test_pool_keys_are_redacted(pools):
     assert pools.stop() == 0
     (record,) = pools.host.records.iterdir()
     assert WEB_KEY not in pools.log() + pools.log("access_log") + record.read_text()
+
+
+# Volumes that two containers mount
+
+SHARED = "local-zfs:subvol-106-disk-1"
+MOUNT = {"mp0": f"{SHARED},mp=/data"}
+READ_ONLY_MOUNT = {"mp0": f"{SHARED},mp=/data,ro=1"}
+
+
+def assert_spared(api, response, *facts):
+    assert_error(response, 403, "nothing_done", error=Mentions(*facts))
+    assert api.host.changes() == []
+
+
+@table(
+    "containers, key, restriction",
+    {
+        "protected": ({"protected": [106]}, KEY, "containers.protected"),
+        "not allowed": ({"allowed": [104]}, KEY, "containers.allowed"),
+        "clone only": ({"clone_only": [106]}, KEY, "containers.clone_only"),
+        "outside the pool": ({}, WEB_KEY, "pool 'web'"),
+    },
+)
+def test_a_rollback_spares_a_restricted_owner(start_with_pools, containers, key, restriction):
+    api = start_with_pools(containers=containers)
+    api.host.add_many([104, 106], running=True, ha="started", snapshots=["old"], **READ_ONLY_MOUNT)
+    assert_spared(api, change(api, "rollback", key=key), "VM 106", SHARED, restriction)
+
+
+# `own` and `other` are the settings of container `vm_id`, and of the protected container 108.
+@table(
+    "kind, vm_id, own, other",
+    {
+        "the owner's rollback": ("rollback", 106, MOUNT, MOUNT),
+        "another borrower's rollback": ("rollback", 104, MOUNT, MOUNT),
+        "one of two mounts writes": (
+            "rollback",
+            106,
+            MOUNT,
+            {**READ_ONLY_MOUNT, "mp1": f"mp=/b,ro=0,volume={SHARED}"},
+        ),
+        "the owner's deletion": ("destroy", 106, MOUNT, MOUNT),
+        "a reader needs the volume to start": ("destroy", 106, MOUNT, READ_ONLY_MOUNT),
+        "root disks": ("destroy", 106, {"rootfs": SHARED}, {"rootfs": SHARED}),
+        "a detached volume": ("destroy", 106, {"unused0": SHARED}, MOUNT),
+        "a linked clone's volume": (
+            "destroy",
+            106,
+            {"mp0": "local-zfs:basevol-900-disk-1/subvol-106-disk-1,mp=/data"},
+            MOUNT,
+        ),
+    },
+)
+def test_a_change_spares_a_protected_borrower(start, kind, vm_id, own, other):
+    api = start(containers={"protected": [101, 108]})
+    api.host.add(vm_id, running=True, snapshots=["old"], **own)
+    api.host.add(108, **other)
+    assert_spared(api, change(api, kind, vm_id), "VM 108", SHARED, "containers.protected")
+
+
+@table(
+    "kind, current, section, status",
+    {
+        "rollback, only in the snapshot": ("rollback", {}, f"[old]\nmp0: {SHARED}", 403),
+        "rollback, root disk": ("rollback", {}, f"[old]\nrootfs: {SHARED}", 403),
+        "rollback, added since": ("rollback", MOUNT, "[old]\ncores: 1", 200),
+        "rollback, detached then": ("rollback", MOUNT, f"[old]\nunused0: {SHARED}", 200),
+        "rollback, no such snapshot": ("rollback", MOUNT, f"[other]\nmp0: {SHARED}", 404),
+        "deletion, only in a snapshot": ("destroy", {}, f"[old]\nmp0: {SHARED}", 200),
+        "deletion, pending mount": ("destroy", {}, f"[pve:pending]\nmp0: {SHARED}", 403),
+        "deletion, pending removal": ("destroy", MOUNT, "[pve:pending]\ndelete: mp0", 403),
+    },
+)
+def test_only_the_volumes_that_pct_would_touch_count(start, kind, current, section, status):
+    api = start(containers={"protected": [108]})
+    api.host.add(106, **current)
+    api.host.append_to_config(106, section)
+    api.host.add(108, **MOUNT)
+    assert change(api, kind, 106).status == status
+    assert bool(api.host.changes()) == (status == 200)
+
+
+@table(
+    "kind, vm_id, containers, mount",
+    {
+        "no restriction": ("rollback", 104, {}, MOUNT),
+        "the owner is allowed": ("rollback", 104, {"allowed": [104, 106]}, MOUNT),
+        "rollback, the borrower is not allowed": ("rollback", 106, {"allowed": [106]}, MOUNT),
+        "deletion, the borrower is not allowed": ("destroy", 106, {"allowed": [106]}, MOUNT),
+        "the borrower only reads": ("rollback", 106, {"protected": [104]}, READ_ONLY_MOUNT),
+        "ro as a word": ("rollback", 106, {"protected": [104]}, {"mp0": f"{SHARED},ro=Yes"}),
+        "the borrower is deleted": ("destroy", 104, {"protected": [106]}, MOUNT),
+        "another kind of change": ("snapshot", 104, {"protected": [106]}, MOUNT),
+        "nobody mounts it": ("destroy", 106, {"protected": [104]}, {"unused0": SHARED}),
+        "a bind mount": ("destroy", 106, {"protected": [104]}, {"mp0": "/srv/106/a,mp=/a"}),
+        "the owner is gone": ("rollback", 104, {"allowed": [104]}, {"mp0": "nas:999/a.raw"}),
+        "a virtual machine": ("rollback", 104, {"protected": [200]}, {"mp0": "nas:200/a.raw"}),
+    },
+)
+def test_a_shared_volume_forbids_nothing_else(start, kind, vm_id, containers, mount):
+    api = start(containers=containers)
+    api.host.add_many([104, 106], snapshots=["old"], **mount)
+    api.host.add_virtual_machine(200)
+    assert_success(change(api, kind, vm_id), TEXT)
+
+
+def test_the_owner_of_one_volume_is_only_a_borrower_of_another(start):
+    api = start(containers={"allowed": [106]})
+    api.host.add(106, snapshots=["old"], mp1="nas:104/a.raw,mp=/a", **MOUNT)
+    api.host.add(104, **MOUNT)
+    assert_success(change(api, "rollback", 106), TEXT)
+
+
+def test_a_deletion_may_destroy_a_volume_whose_owner_is_unknown(start):
+    api = start(containers={"protected": [106]})
+    api.host.add_many([104, 106], mp0="plugin:data,mp=/data")
+    assert_spared(api, change(api, "destroy"), "VM 106", "plugin:data")
+
+
+@pytest.mark.parametrize("mode", ["auto", "off"])
+def test_a_protected_borrower_on_another_node_is_spared(start, mode):
+    api = start(nodes=NODES, containers={"protected": [106]}, proxmox={"cluster": mode})
+    api.host.set_members(offline=["pve3"])
+    for vm_id, node in (104, "pve1"), (106, "pve3"):
+        api.host.add(vm_id, node=node, mp0="nas:104/data.raw,mp=/data")
+    assert_spared(api, change(api, "destroy"), "VM 106", "nas:104/data.raw")
+
+
+def test_shared_volumes_are_checked_when_the_turn_comes(start):
+    api = start(containers={"protected": [104]})
+    api.host.add(106, **MOUNT)
+    with api.host.hold("snapshot", 106):
+        assert change(api, "snapshot", 106, headers=ASYNC).status == 202
+        deletion = api.background(change, api, "destroy", 106)
+        wait_for_states(api, ["waiting", "running"], 106)
+        api.host.add(104, **MOUNT)
+    assert_error(deletion.result(), 403, "nothing_done", error=Mentions("VM 104", SHARED))
+    assert api.host.changes() == ["pct snapshot 106 new"]
+
+
+def test_an_unreadable_protected_container_holds_up_only_what_could_harm_it(start):
+    api = start(containers={"protected": [106]})
+    api.host.add_many([104, 106])
+    api.host.config_path(106).unlink()  # the list of guests still has it
+    assert_error(change(api, "destroy"), 503, "nothing_done", error=Mentions("VM 106"))
+    assert_success(change(api, "set"), TEXT)
 
 
 # Rate limiting
@@ -10408,6 +10554,23 @@ def test_random_configurations_are_read_as_they_were_written():
 )
 def test_a_property_string_is_parsed(text, properties):
     assert module.parse_properties(text, default_key="volume") == properties
+
+
+@table(
+    "text, volume",
+    {
+        "LVM": ("local-lvm:vm-104-disk-0", ("local-lvm", 104, "vm-104-disk-0")),
+        "other numbers": ("a-200-b:subvol-104-300-c", ("a-200-b", 104, "subvol-104-300-c")),
+        "directory": ("local:104/data.raw", ("local", 104, "data.raw")),
+        "the directory decides": ("local:104/vm-200-a.raw", ("local", 104, "vm-200-a.raw")),
+        "linked clone": ("ceph:base-900-a/vm-104-a", ("ceph", 104, "vm-104-a")),
+        "linked file": ("btrfs:900/base-900-a.raw/104/a.raw", ("btrfs", 104, "a.raw")),
+        "unknown form": ("plugin:data", ("plugin", None, "data")),
+        "empty": ("", ("", None, "")),
+    },
+)
+def test_a_volume_is_parsed(text, volume):
+    assert module.parse_volume(text) == volume
 
 
 def test_the_order_of_random_properties_does_not_matter():
