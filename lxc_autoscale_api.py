@@ -668,6 +668,8 @@ def clone(
             pool=pool,
             snapname=snapshot,
         )
+        if step.says(COPY_KILLED):
+            raise may_be_corrupt(new_vm_id, "its copying process was killed", [], step.printed)
         if needs_check:  # deleting the snapshot first could free space, and hide an overflow
             verify_copy(change, new_vm_id, targets, old_log, step)
     if "/etc not present in CT" in step.printed:
@@ -839,12 +841,15 @@ def find_failed_write(old_log: list[str], new_log: list[str]) -> tuple[str, bool
 
 
 def may_be_corrupt(clone_id: int, cause: str, suspects: list[Storage], evidence: str) -> ApiError:
-    names = " or ".join(f"'{storage.name}'" for storage in suspects)
     advice = (
         f"Delete the clone {clone_id}; with onboot, it would start with its source's address at the"
-        f" next boot. If space has run out, make room on storage {names}. Running containers there"
-        " may need a restart, because their disks may have become read-only."
+        " next boot."
     )
+    if names := " or ".join(f"'{storage.name}'" for storage in suspects):
+        advice += (
+            f" If space has run out, make room on storage {names}. Running containers there may"
+            " need a restart, because their disks may have become read-only."
+        )
     message = f"The clone {clone_id} may be corrupt, because {cause}"
     return ApiError(500, message, f"{evidence}\n{advice}")
 
@@ -2293,6 +2298,8 @@ INTERRUPTED = any_of(
     r"received interrupt|got unexpected control message:",
     r"(interrupted by( unexpected)?|got) signal|'rsync .*exit code 20$",
 )
+# If rsync's parent is killed, a clone prints only this, and exits 0 (run_fork in PVE::Tools).
+COPY_KILLED = r"malformed JSON string.*PVE/Tools\.pm"
 
 # Lines that carry no information, also after the error.
 NOISE = any_of(r"trying to acquire (cfs )?lock", "OK$", r"Task finished with \d+ warning")

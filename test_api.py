@@ -3205,6 +3205,32 @@ def test_a_clone_without_etc_is_an_error_that_blames_no_storage(api):
     assert "storage" not in response.body["error"]
 
 
+KILLED_COPY = (
+    "malformed JSON string, neither tag, array, object, number, string or atom, at character offset"
+    ' 0 (before "(end of string)") at /usr/share/perl5/PVE/Tools.pm line 572, <GEN47> chunk 1.\n'
+)
+
+
+@on_both_nodes
+@pytest.mark.parametrize("storage", ["local-lvm", "local-zfs", "ceph", "nas"])
+def test_a_clone_whose_copy_was_killed_stays_stopped(cluster, node, storage):
+    cluster.host.add(104, node=node, running=True)
+    stdout = KILLED_COPY + "Number of files: 1\n" * 300  # later volumes push it out of `details`
+    cluster.host.inject("clone", 104, works=True, exit_status=0, stdout=stdout)
+    response = change(cluster, "clone", storage=storage, start=True)
+    error, advice = Mentions(105, "may be corrupt", "killed"), Mentions("delete the clone 105")
+    assert_error(response, 500, "incomplete", error=error, details=advice, data=STOPPED_CLONE)
+    assert "make room" not in response.body["details"]
+    assert (cluster.host.is_running(105), cluster.host.snapshots(104)) == (False, [])
+
+
+def test_a_storage_plugins_malformed_json_is_no_killed_copy(api):
+    api.host.add(104)
+    stdout = KILLED_COPY.replace("Tools.pm", "Storage/RBDPlugin.pm")
+    api.host.inject("clone", 104, works=True, exit_status=0, stdout=stdout)
+    assert_success(change(api, "clone"), CLONED, STARTED_CLONE)
+
+
 def test_a_linked_clone_needs_no_room(api):
     api.host.add(104, template=1)
     api.host.fill_pool("pve/data", 99.99)
