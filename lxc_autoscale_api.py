@@ -1694,10 +1694,10 @@ def volumes_at_risk(ct: Container, operation: Operation) -> set[VolumeID]:
     """Return the volumes that a rollback resets, whoever owns them, or that a deletion destroys."""
     if operation.route.call is roll_back:
         snapshot = ct.snapshots().get(operation.parameters["snapshot_name"])
-        return snapshot.volumes("rootfs|mp[0-9]+") if snapshot else set()
+        return snapshot.volumes(with_unused=False) if snapshot else set()
     if operation.route.call is delete_clone:  # see destroy_lxc_container in PVE::LXC
-        keys = "rootfs|(mp|unused)[0-9]+"
-        volumes = ct.conf.volumes(keys) | ct.conf_after_restart().volumes(keys)
+        volumes = ct.conf.volumes() | ct.conf_after_restart().volumes()
+        # pct leaves the volumes of others. One whose owner is unknown may be the container's own.
         return {volume for volume in volumes if volume.owner in (ct.vm_id, None)}
     return set()
 
@@ -1708,7 +1708,7 @@ def check_shared_volumes(at_risk: set[VolumeID], operation: Operation) -> None:
     owners = {volume.owner for volume in at_risk if volume.owner}
     for vm_id in sorted({*protected, *owners} - {operation.vm_id}):
         try:
-            other = find(vm_id, on_any_node=True).conf
+            other = find(vm_id, on_any_node=True).conf  # an unmanaged node may share the storage
         except NoSuchContainer:
             continue
         for key, disk in other.disks.items():
@@ -3320,8 +3320,9 @@ class Section(NamedTuple):
     def size(self, disk: str) -> int | None:
         return self.disks[disk].size if disk in self.disks else None
 
-    def volumes(self, keys: str) -> set[VolumeID]:
-        """Return the volumes of the settings that match a pattern, without bind mounts."""
+    def volumes(self, with_unused: bool = True) -> set[VolumeID]:
+        """Return its volumes, without bind mounts and devices."""
+        keys = "rootfs|(mp|unused)[0-9]+" if with_unused else "rootfs|mp[0-9]+"
         lines = (value for key, value in self.values.items() if re.fullmatch(keys, key))
         texts = (parse_properties(line, default_key="volume").get("volume", "") for line in lines)
         return {parse_volume(text) for text in texts if not text.startswith("/")}

@@ -4704,7 +4704,7 @@ def test_shared_volumes_are_checked_when_the_turn_comes(start):
     assert api.host.changes() == ["pct snapshot 106 new"]
 
 
-def test_an_unreadable_protected_container_holds_up_only_what_could_harm_it(start):
+def test_an_unreadable_protected_container_holds_up_a_deletion_but_no_scaling(start):
     api = start(containers={"protected": [106]})
     api.host.add_many([104, 106])
     api.host.config_path(106).unlink()  # the list of guests still has it
