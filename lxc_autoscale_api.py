@@ -1667,7 +1667,7 @@ def carry_out(operation: Operation) -> Result:
         before = {each: fetch_container(node, each) for each in operation.vm_ids}
         refuse_if_replaced(before[vm_id], operation)
         if at_risk := volumes_at_risk(before[vm_id], operation):
-            check_shared_volumes(at_risk, operation)
+            check_shared_volumes(at_risk, node, operation)
         record_begun(operation)
     except ApiError as error:
         return failure(error, NOTHING_DONE)
@@ -1702,20 +1702,25 @@ def volumes_at_risk(ct: Container, operation: Operation) -> set[VolumeID]:
     return set()
 
 
-def check_shared_volumes(at_risk: set[VolumeID], operation: Operation) -> None:
+def check_shared_volumes(at_risk: set[VolumeID], node: Node, operation: Operation) -> None:
     """Apply the restrictions to the owners and the protected containers that mount such volumes."""
     route, protected = operation.route, config.containers.protected
     owners = {volume.owner for volume in at_risk if volume.owner}
     for vm_id in sorted({*protected, *owners} - {operation.vm_id}):
         try:
-            other = find(vm_id, on_any_node=True).conf  # an unmanaged node may share the storage
+            other = find(vm_id, on_any_node=True)  # an unmanaged node may share the storage
         except NoSuchContainer:
             continue
-        for key, disk in other.disks.items():
+        for key, disk in other.conf.disks.items():
             volume = parse_volume(disk.volume)
-            only_reads = BOOLEANS.get(parse_properties(other.values[key]).get("ro", "").lower())
+            if volume not in at_risk:
+                continue
+            if other.node.name != node.name and is_separate_on_each_node(volume.storage):
+                continue  # it is another volume with the same name
+            options = parse_properties(other.conf.values[key])
+            only_reads = BOOLEANS.get(options.get("ro", "").lower())
             is_harmed = route.call is delete_clone or not only_reads  # a reader loses no writes
-            if volume in at_risk and (vm_id == volume.owner or (vm_id in protected and is_harmed)):
+            if vm_id == volume.owner or (vm_id in protected and is_harmed):
                 try:
                     check_change(route, {"vm_id": vm_id})
                     confine(operation.key, route, {"vm_id": vm_id})
@@ -3289,8 +3294,10 @@ def parse_volume(text: str) -> VolumeID:
     """Parse `local:104/data.raw` or `tank:subvol-104-disk-1` (parse_volname in PVE::Storage)."""
     storage, _, path = text.partition(":")
     *_, directory, name = f"/{path}".split("/")  # a linked clone's path begins with its template's
-    in_name = re.match("[a-z]+-([0-9]+)-", name)
-    return VolumeID(storage, to_int(directory) or to_int(in_name[1] if in_name else None), name)
+    # The TrueNAS plugin writes vol-vm-104-disk-1-lun3, and LINSTOR's pm-1a2b3c4d_104.
+    found = re.match("(?:[a-z]+|vol-vm)-([0-9]+)-|pm-[0-9a-f]{8}_([0-9]+)$", name)
+    in_name = to_int(found[1] or found[2]) if found else None
+    return VolumeID(storage, to_int(directory) or in_name, name)
 
 
 class Section(NamedTuple):
@@ -3944,6 +3951,14 @@ def storages() -> dict[str, Storage]:
     # Proxmox has this storage even without storage.cfg (parse_config in PVE::Storage::Plugin).
     sections.setdefault(("dir", "local"), {"path": "/var/lib/vz"})
     return {name: Storage(name, kind, options) for (kind, name), options in sections.items()}
+
+
+def is_separate_on_each_node(name: str) -> bool:
+    """Return False for a storage that may be a network share or a SAN, which need not be marked."""
+    storage = storages().get(name)
+    if not storage or BOOLEANS.get(storage.options.get("shared", "no").lower(), True):
+        return False  # a bare `shared` counts as true
+    return name == "local" or storage.kind in ("lvmthin", "zfspool", "btrfs")
 
 
 def reported_free_space(node: Node, storage: str) -> int | None:

@@ -4609,6 +4609,9 @@ def test_a_rollback_spares_a_restricted_owner(start_with_pools, containers, key,
         "a reader needs the volume to start": ("destroy", 106, MOUNT, READ_ONLY_MOUNT),
         "root disks": ("destroy", 106, {"rootfs": SHARED}, {"rootfs": SHARED}),
         "a detached volume": ("destroy", 106, {"unused0": SHARED}, MOUNT),
+        "a later detached volume": ("destroy", 106, {"unused12": SHARED}, MOUNT),
+        "a later mount point, deletion": ("destroy", 106, {"mp12": MOUNT["mp0"]}, MOUNT),
+        "a later mount point, rollback": ("rollback", 106, {"mp12": MOUNT["mp0"]}, MOUNT),
         "a linked clone's volume": (
             "destroy",
             106,
@@ -4690,6 +4693,61 @@ def test_a_protected_borrower_on_another_node_is_spared(start, mode):
     for vm_id, node in (104, "pve1"), (106, "pve3"):
         api.host.add(vm_id, node=node, mp0="nas:104/data.raw,mp=/data")
     assert_spared(api, change(api, "destroy"), "VM 106", "nas:104/data.raw")
+
+
+@pytest.mark.parametrize("kind", ["rollback", "destroy"])
+@table(
+    "volume",
+    {"another name": "local-zfs:subvol-106-disk-2", "another storage": "tank:subvol-106-disk-1"},
+)
+def test_another_volume_of_the_same_owner_is_not_shared(start, kind, volume):
+    api = start(containers={"protected": [108]})
+    api.host.add(106, snapshots=["old"], **MOUNT)
+    api.host.add(108, mp0=f"{volume},mp=/data")
+    assert_success(change(api, kind, 106), TEXT)
+
+
+@table(
+    "storage, section, status",
+    {
+        "LVM-thin": ("a", "lvmthin: a", 200),
+        "ZFS": ("a", "zfspool: a", 200),
+        "btrfs": ("a", "btrfs: a", 200),
+        "btrfs, marked as not shared": ("a", "btrfs: a\n\tshared 0", 200),
+        "local": ("local", "dir: local", 200),
+        "local, not in storage.cfg": ("local", "", 200),
+        "btrfs, marked as shared": ("a", "btrfs: a\n\tshared 1", 403),
+        "local, with a bare mark": ("local", "dir: local\n\tshared", 403),
+        "a directory may be a network share": ("a", "dir: a", 403),
+        "thick LVM may be a SAN": ("a", "lvm: a\n\tshared 0", 403),
+        "Ceph": ("a", "rbd: a", 403),
+        "not in storage.cfg": ("a", "", 403),
+    },
+)
+def test_which_storages_have_separate_volumes_on_each_node(start, storage, section, status):
+    api = start(nodes=NODES, containers={"protected": [106]})
+    (api.host.pve / "storage.cfg").write_text(f"{section}\n")
+    for vm_id, node in (104, "pve1"), (106, "pve2"):
+        api.host.add(vm_id, node=node, mp0=f"{storage}:vm-104-disk-1,mp=/data")
+    assert change(api, "destroy").status == status
+    assert api.host.exists(104) == (status == 403)
+
+
+@table("node, status", {"the same node": ("pve2", 403), "the daemon's node": ("pve1", 200)})
+def test_equal_names_on_a_local_storage_are_one_volume_only_on_one_node(start, node, status):
+    api = start(nodes=NODES, containers={"allowed": [104]})
+    api.host.add(104, node="pve2", snapshots=["old"], **MOUNT)
+    api.host.add(106, node=node, **MOUNT)
+    assert change(api, "rollback").status == status
+    assert api.host.changes() == (["pct rollback 104 old"] if status == 200 else [])
+
+
+@pytest.mark.parametrize("volume", ["drbd:pm-1a2b3c4d_106", "truenas:vol-vm-106-disk-1-lun3"])
+def test_a_borrower_of_a_plugins_volume_can_be_deleted_but_not_rolled_back(start, volume):
+    api = start(containers={"protected": [106]})
+    api.host.add_many([104, 106], snapshots=["old"], mp0=f"{volume},mp=/data,ro=1")
+    assert_spared(api, change(api, "rollback"), "VM 106", volume)
+    assert_success(change(api, "destroy"), "Deleted VM 104")
 
 
 def test_shared_volumes_are_checked_when_the_turn_comes(start):
@@ -10591,7 +10649,13 @@ def test_a_property_string_is_parsed(text, properties):
         "the directory decides": ("local:104/vm-200-a.raw", ("local", 104, "vm-200-a.raw")),
         "linked clone": ("ceph:base-900-a/vm-104-a", ("ceph", 104, "vm-104-a")),
         "linked file": ("btrfs:900/base-900-a.raw/104/a.raw", ("btrfs", 104, "a.raw")),
+        "LINSTOR": ("drbd:pm-1a2b3c4d_104", ("drbd", 104, "pm-1a2b3c4d_104")),
+        "LINSTOR, only digits": ("drbd:pm-12345678_104", ("drbd", 104, "pm-12345678_104")),
+        "TrueNAS": ("nas:vol-vm-104-disk-1-lun3", ("nas", 104, "vol-vm-104-disk-1-lun3")),
         "unknown form": ("plugin:data", ("plugin", None, "data")),
+        "an id at the end": ("plugin:pm-data_104", ("plugin", None, "pm-data_104")),
+        "more after the id": ("a:pm-1a2b3c4d_104_b", ("a", None, "pm-1a2b3c4d_104_b")),
+        "another prefix": ("plugin:old-vm-104-a", ("plugin", None, "old-vm-104-a")),
         "empty": ("", ("", None, "")),
     },
 )
