@@ -2321,7 +2321,11 @@ PREAMBLE = any_of(
 # This line is harmless only if the storage was away: then there was nothing to clean up.
 CLEANUP = "snapshot create failed: starting cleanup$"
 # Lines on stdout that a client should see as warnings.
-WARNING = any_of("WARN: ", "hookscript error ", "Failed to remove ", "can't lock file ")
+WARNING = any_of(
+    "WARN: |hookscript error |Failed to remove |can't lock file ",
+    "unable to apply pending change ",  # a container may start without its new mount point
+    "ignore deletion of ",  # a deletion leaves the volumes of others
+)
 # What a resize prints on stdout if the file system has grown with the volume, and if it has not.
 GROWN = r"^The filesystem on .* is now \d+"
 NOT_GROWN = any_of("Failed to update the container's filesystem", "Nothing to do!")

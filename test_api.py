@@ -5417,6 +5417,8 @@ NESTING = "WARN: Systemd 257 detected. You may need nesting."
 LOCK_WAIT = "trying to acquire lock...\n OK\n"
 OLD_PLUGIN = "old plugin, an upgrade is recommended"
 HOOK_ERROR = "hookscript error for 104 on post-start: command 'x' failed: exit code 3"
+NOT_APPLIED = "unable to apply pending change mp0 : storage 'nas' is disabled"
+NOT_DELETED = "ignore deletion of 'local-zfs:subvol-106-disk-1', CT 104 isn't the owner!"
 
 
 @table(
@@ -5429,10 +5431,13 @@ HOOK_ERROR = "hookscript error for 104 on post-start: command 'x' failed: exit c
         "notice of a resize": ("resize", "", USER_NOTICE, [USER_NOTICE.strip()]),
         "LVM notice": ("snapshot", "  WARNING: You have not turned on protection\n", "", []),
         "hook script": ("start", f"hook says no\n{HOOK_ERROR}\nhook says hi\n", "", [HOOK_ERROR]),
+        "pending change at a start": ("start", f"{NOT_APPLIED}\n", "", [NOT_APPLIED]),
+        "pending change at a reboot": ("reboot", f"{NOT_APPLIED}\n", "", [NOT_APPLIED]),
+        "borrowed volume": ("destroy", f"{NOT_DELETED}\n", "", [NOT_DELETED]),
     },
 )
 def test_which_output_of_a_successful_command_is_a_warning(api, command, stdout, stderr, warnings):
-    api.host.add(104)
+    api.host.add(104, running=command == "reboot")
     api.host.inject(command, 104, exit_status=0, works=True, stdout=stdout, stderr=stderr)
     assert_success(change(api, command), TEXT, {"warnings": warnings} if warnings else None)
 
