@@ -605,7 +605,8 @@ def clone(
     while this daemon has an unfinished start, reboot or rollback for it. It counts as running if
     its node cannot be reached or is hidden by `proxmox.cluster: off`. The source's addresses are
     also in use if it ran when this clone began. Apart from that, the daemon does not notice
-    somebody else's reboot, or a start at boot that is yet to come.
+    somebody else's reboot, or a start at boot that is yet to come. The address of the clone's
+    gateway counts as in use, unless the source has that address too.
 
     While HA is about to start, stop or move the source, a clone gets 409, because its lock would
     drive the source into the HA state `error`. A source in `freeze` or `error` can be cloned. A
@@ -965,7 +966,7 @@ def warn_of_shared_address(change: Change, vm_id: int) -> None:
         ct = change.fetch_now(vm_id)
         if addresses := ct.static_addresses():
             claims = {address: starting.get(address, vm_id) for address in addresses}
-            shared, _ = change.read(fetch_conflict, vm_id, claims, change.ct)
+            shared, _ = change.read(fetch_conflict, ct, claims, change.ct)
             if shared:
                 change.warn(f"VM {vm_id} shares {shared}; {address_advice(ct)}")
     except ApiError as error:
@@ -981,7 +982,7 @@ def start_clone(change: Change, vm_id: int, force: bool) -> bool:
         shared, is_in_use = "", False
         try:
             if claims:
-                shared, is_in_use = change.read(fetch_conflict, vm_id, claims, change.ct)
+                shared, is_in_use = change.read(fetch_conflict, ct, claims, change.ct)
         except ApiError as error:
             if not force:
                 raise
@@ -1001,15 +1002,15 @@ def start_clone(change: Change, vm_id: int, force: bool) -> bool:
 
 
 def fetch_conflict(
-    own_id: int, claims: dict[IPAddress, int], source: Container
+    own: Container, claims: dict[IPAddress, int], source: Container
 ) -> tuple[str, bool]:
     """Return which addresses a clone shares with whom, and whether one of them may be in use."""
-    shared = {address for address, other in claims.items() if other != own_id}
+    shared = {address for address, other in claims.items() if other != own.vm_id}
     active = {claims[address]: "starting" for address in shared}  # ids and states
     owners = set(active)
     for other in containers_on(cluster().nodes):
         common = claims.keys() & other.static_addresses()
-        if not common or other.vm_id == own_id or other.conf.is_template:
+        if not common or other.vm_id == own.vm_id or other.conf.is_template:
             continue
         shared |= common
         owners.add(other.vm_id)
@@ -1021,9 +1022,13 @@ def fetch_conflict(
     names = [f"VM {vm_id} ({state})" for vm_id, state in active.items()]
     for vm_id in sorted(owners - active.keys()):
         names.append(f"VM {vm_id}" if active else f"the stopped VM {vm_id}")
+    # A source that has its own gateway's address is set up that way on purpose.
+    if gateways := (claims.keys() & own.gateways()) - source.static_addresses():
+        shared |= gateways
+        names.insert(0, "its gateway")
     more = f" and {len(names) - 3} more" if len(names) > 3 else ""
     text = f"{', '.join(sorted(map(str, shared)))} with {', '.join(names[:3])}{more}"
-    return (text if shared else ""), bool(active)
+    return (text if shared else ""), bool(active or gateways)
 
 
 def fetch_activity(ct: Container, source: Container) -> str:
@@ -3720,9 +3725,16 @@ class Container:
         return {mac.upper() for mac in macs}
 
     def static_addresses(self) -> set[IPAddress]:
-        texts = self.conf.network_options("ip") + self.conf.network_options("ip6")
+        return self.addresses_in("ip", "address")
+
+    def gateways(self) -> set[IPAddress]:
+        return self.addresses_in("gw", "gateway")
+
+    def addresses_in(self, option: str, raw_key: str) -> set[IPAddress]:
+        """Return the addresses of both IP versions in an option of netN, and in such raw lines."""
+        texts = self.conf.network_options(option) + self.conf.network_options(f"{option}6")
         for key, value in self.conf.raw_lines:
-            if re.fullmatch(r"lxc\.net\.\d+\.ipv[46]\.address", key):
+            if re.fullmatch(rf"lxc\.net\.\d+\.ipv[46]\.{raw_key}", key):
                 texts.append(value.partition(" ")[0])  # a broadcast address may follow
         addresses = set()
         for text in texts:

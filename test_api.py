@@ -1909,6 +1909,50 @@ def test_a_clone_with_dhcp_reads_no_other_configuration(api, starts, data):
     assert_success(change(api, "clone", start=starts), CLONED, data)
 
 
+@table(
+    "source, parameters, address",
+    {
+        "inherited": (STATIC, {"ip": "192.0.2.1/24"}, "192.0.2.1"),
+        "sent": ({}, {"ip": "10.0.0.1/24", "gateway": "10.0.0.1"}, "10.0.0.1"),
+        "IPv6, in another spelling": ({}, {"ip": "fd00::1/64", "gateway": "FD00:0::1"}, "fd00::1"),
+        "of another interface": (
+            {"net1": "name=eth1,gw=10.0.0.1"},
+            {"ip": "10.0.0.1/24", "gateway": "10.0.0.254"},
+            "10.0.0.1",
+        ),
+        "in a raw line": (
+            {"lines": ["lxc.net.0.ipv4.gateway: 10.0.0.1"]},
+            {"ip": "10.0.0.1/24", "gateway": "10.0.0.254"},
+            "10.0.0.1",
+        ),
+    },
+)
+@table("starts, started", {"default": (None, False), "false": (False, False), "true": (True, True)})
+def test_the_address_of_a_clones_gateway_is_in_use(
+    api, source, parameters, address, starts, started
+):
+    api.host.add(104, **source)
+    response = change(api, "clone", start=starts, **parameters)
+    warning = Mentions(f"shares {address} with its gateway;")
+    assert_success(response, CLONED, {"vm_id": 105, "started": started, "warnings": [warning]})
+    assert api.host.is_running(105) == started
+
+
+@table("parameters", {"inherited": {}, "sent": {"ip": "192.0.2.1/24"}})
+def test_a_gateways_address_that_the_source_has_too_is_not_in_use(api, parameters):
+    api.host.add(104, template=1, net0=static_net("192.0.2.1"))
+    assert_success(change(api, "clone", **parameters), CLONED, STARTED_CLONE)
+
+
+@table("running, owner", {"running": (True, "VM 106 (running)"), "stopped": (False, "VM 106")})
+def test_a_container_with_the_gateways_address_is_named(api, running, owner):
+    api.host.add(104, **STATIC)
+    api.host.add(106, running=running, net0="name=eth0,ip=192.0.2.1/24")
+    warning = Mentions("not started", "192.0.2.1 with its gateway", owner)
+    response = change(api, "clone", ip="192.0.2.1/24")
+    assert_success(response, CLONED, warned([warning], STOPPED_CLONE))
+
+
 def test_an_address_of_an_interface_above_9_is_in_use(api):
     api.host.add(104)
     api.host.add(106, running=True, net10=static_net("192.0.2.21"))
