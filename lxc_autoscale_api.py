@@ -597,8 +597,8 @@ def clone(
 
     Without `start`, it is started unless its static address is in use. `ip` and `gateway` change
     only net0: a static `ip` without `gateway` keeps the source's gateway, and the source's static
-    address of the other IP version is removed. `full` copies a template's disks instead of linking
-    them. If a failed clone may remain, the error has its id in `data.vm_id`.
+    address of the other IP version is removed, with a warning. `full` copies a template's disks
+    instead of linking them. If a failed clone may remain, the error has its id in `data.vm_id`.
 
     An address is in use if its owner is running or only briefly down. An owner counts as briefly
     down while it is locked for a backup, migration or rollback, while HA wants it started, and
@@ -928,13 +928,17 @@ def set_address(change: Change, vm_id: int, ip: str, gateway: str) -> None:
     """Change only the addresses in net0. Without its hwaddr, pct would generate a new one."""
     options = dict(change.fetch_now(vm_id).conf.networks["net0"])
     version, other = ("6", "") if ":" in ip else ("", "6")  # suffixes of the options ip and gw
-    if "/" in options.get(f"ip{other}", ""):  # that static address belongs to the source
+    other_ip = options.get(f"ip{other}", "")
+    if "/" in other_ip:  # that static address belongs to the source
         options[f"ip{other}"] = options[f"gw{other}"] = ""
     options[f"ip{version}"] = ip
     if ip == "dhcp" or gateway:
         options[f"gw{version}"] = gateway
     net0 = ",".join(f"{name}={value}" for name, value in options.items() if value)
     change.pct(SET, vm_id=vm_id, net0=net0)
+    if "/" in other_ip:
+        cause = f"{other_ip} belongs to its source, and was removed"
+        change.warn(f"VM {vm_id} has no IPv{other or 4} address in net0: {cause}")
     if ip == "dhcp" or gateway:
         return
     inherited = options.get(f"gw{version}")

@@ -537,7 +537,8 @@ CASES = {
             "pct clone 104 105 --hostname web",
             "pct set 105 --net0 name=eth0,bridge=vmbr0,hwaddr={mac},type=veth,ip6=fd00::5/64",
         ],
-        CLONED, False, {**STOPPED_CLONE, "warnings": [Mentions(105, "gateway")]},
+        CLONED, False,
+        warned([Mentions(105, "IPv4", "192.0.2.4/24"), Mentions(105, "gateway")], STOPPED_CLONE),
     ),
     "delete": Case("destroy", {}, {}, ["pct destroy 104 --force 1"], "Deleted VM 104", False),
     "delete while running": Case(
@@ -1982,8 +1983,21 @@ def test_an_inherited_gateway_outside_the_clones_subnet_is_a_warning(
 ):
     api.host.add(104, net0=f"name=eth0,ip=192.0.2.13/24,{inherited}")
     response = change(api, "clone", start=False, **parameters)
-    assert_success(response, CLONED, warned(warnings, STOPPED_CLONE))
+    removed = [Mentions("IPv4", "192.0.2.13/24")] if ":" in parameters["ip"] else []
+    assert_success(response, CLONED, warned(removed + warnings, STOPPED_CLONE))
     assert inherited in api.host.config(105)["net0"].split(",")
+
+
+@pytest.mark.parametrize("ip", ["192.0.2.22/24", "dhcp"])
+@table(
+    "ip6, is_removed",
+    {"static": ("2001:db8::5/64", True), "auto": ("auto", False), "DHCP": ("dhcp", False)},
+)
+def test_a_clone_warns_if_it_loses_its_ipv6_address(api, ip, ip6, is_removed):
+    api.host.add(104, net0=f"{STATIC['net0']},ip6={ip6}")
+    warnings = [Mentions("VM 105", "IPv6", ip6)] if is_removed else []
+    assert_success(change(api, "clone", ip=ip), CLONED, warned(warnings, STARTED_CLONE))
+    assert ("ip6=" in api.host.config(105)["net0"]) == (not is_removed)
 
 
 OWN_ADDRESS = Mentions("VM 105 may have its source's address", "pct mount 105", "pct unmount 105")
