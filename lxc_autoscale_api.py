@@ -5996,6 +5996,8 @@ class ConfigError(Exception):
 
 SMALLEST_CONFIG = """Create it, or name another file with --config. This is enough:
 
+server:
+  host: 127.0.0.1  # for any other address, also set tls_certificate and tls_key to enable TLS
 authentication:
   api_key: KEY  # replace KEY with the output of: openssl rand -hex 32"""
 

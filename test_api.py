@@ -9106,8 +9106,9 @@ def test_a_missing_configuration_file_is_reported_with_one_that_works(cli, check
     result = cli("--config", tmp_path / "none.yaml")
     reason, example = result.stderr.split("\n\n")
     assert reason == Mentions(tmp_path / "none.yaml", "does not exist", "--config")
-    assert example == Mentions("openssl rand")
-    assert refused_lines(check_config(example)) == [2], "the placeholder is not a key"
+    assert example == Mentions("openssl rand", "TLS")
+    assert module.load_yaml(example).values["server.host"] == "127.0.0.1"
+    assert refused_lines(check_config(example)) == [4], "the placeholder is not a key"
     assert accepted_keys(check_config(example.replace("KEY", KEY_A))) == [fingerprint(KEY_A)]
 
 
