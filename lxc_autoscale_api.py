@@ -85,7 +85,7 @@ from typing import (
 )
 from urllib.parse import parse_qsl, unquote
 
-VERSION = "1.6.19"
+VERSION = "1.6.20"
 CONFIG_PATH = "/etc/lxc_autoscale_ml/lxc_autoscale_api.yaml"
 SAMPLE_KEY = "your-secret-api-key"
 
@@ -3860,7 +3860,7 @@ def _find(vm_id: int, on_any_node: bool = False) -> Container:
         if guest.node not in [node.name for node in nodes]:
             where = f"on node '{guest.node}', which this daemon does not manage"
             raise NoSuchContainer(f"VM {vm_id} is {where}")
-    raise ApiError(503, f"VM {vm_id} is migrating to another node; retry later")
+    raise ApiError(503, f"VM {vm_id} is migrating, or its configuration is empty; retry later")
 
 
 @in_time
@@ -5057,7 +5057,7 @@ def sent_parameters(route: Endpoint, request: Request) -> list[tuple[str, Any]]:
     if route.method == "POST" and query:
         raise ApiError(400, "Send the parameters of a POST as JSON in the body, not in the query")
     # Some clients send one of these with a DELETE that has its parameters in the query.
-    has_body = (request.body or b"").strip() not in (b"", b"null", b'""')
+    has_body = (request.body or b"").strip() not in (b"", b"null", b'""', b"[]")
     if route.method == "POST" or (route.method == "DELETE" and has_body):
         return [*query, *parse_json_body(request)]
     return query
@@ -5591,6 +5591,9 @@ def parse_headers(lines: list[bytes]) -> Headers:
     for line in lines:
         parts = HEADER.fullmatch(line)
         if not parts:
+            if b"\r" in line.removesuffix(b"\r\n"):  # the header may hold a key, so it is not shown
+                cause = "perhaps from an API key that was read from a Windows file"
+                raise ApiError(400, f"Invalid header: it contains a carriage return, {cause}")
             raise ApiError(400, "Invalid header: expected 'Name: value' on one line")
         name = parts[1].decode().lower()
         value = parts[2].decode("latin-1").strip(" \t")

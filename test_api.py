@@ -3819,6 +3819,10 @@ def test_a_delete_takes_parameters_from_query_and_body(api, query, body, status)
         "null as text": (b"null\n", "text/plain", 200),
         "empty string": (b'""', JSON, 200),
         "empty string as a form": (b'""', "application/x-www-form-urlencoded", 200),
+        "empty list": (b"[]", JSON, 200),
+        "empty list as a form": (b"[]", "application/x-www-form-urlencoded", 200),
+        "another list": (b"[104]", JSON, 400),
+        "a list of an empty list": (b"[[]]", JSON, 400),
         "another string": (b'"a"', JSON, 400),
         "false": (b"false", JSON, 400),
         "an object as text": (b"{}", "text/plain", 415),
@@ -3978,6 +3982,22 @@ def test_a_badly_framed_request_gets_one_json_error(api, data, status):
         expected["outcome"] = "nothing_done"
     assert json.loads(text.partition("\r\n\r\n")[2]) == expected
     assert api.host.changes() == []
+
+
+@table(
+    "header, is_named",
+    {
+        "after an API key": (f"X-API-Key: {OTHER_KEY}\r", True),
+        "after a bearer token": (f"Authorization: Bearer {OTHER_KEY}\r", True),
+        "within a value": (f"X-A: {OTHER_KEY}\rb", True),
+        "another fault": (f"X-API-Key : {OTHER_KEY}", False),
+    },
+)
+def test_a_carriage_return_in_a_header_is_named_without_the_value(api, header, is_named):
+    text = api.exchange(raw_request(GET, header))
+    assert statuses(text) == [400]
+    assert ("carriage return" in text) == is_named
+    assert OTHER_KEY not in text
 
 
 def test_pipelined_requests_get_their_responses_in_order(api):
@@ -4818,6 +4838,15 @@ def test_shared_volumes_are_checked_when_the_turn_comes(start):
         api.host.add(104, **MOUNT)
     assert_error(deletion.result(), 403, "nothing_done", error=Mentions("VM 104", SHARED))
     assert api.host.changes() == ["pct snapshot 106 new"]
+
+
+@table("vm_id", {"its own": 106, "a protected container's": 104})
+def test_an_empty_configuration_is_named_as_a_possible_cause(start, vm_id):
+    api = start(containers={"protected": [106]} if vm_id == 104 else {})
+    api.host.add_many([104, 106])
+    api.host.config_path(106).write_text("")
+    error = Mentions("VM 106", "empty", "retry later")
+    assert_error(change(api, "destroy", vm_id), 503, "nothing_done", error=error)
 
 
 def test_an_unreadable_protected_container_holds_up_a_deletion_but_no_scaling(start):
