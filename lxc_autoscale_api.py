@@ -1576,7 +1576,7 @@ def stray_volumes(clone_id: int) -> str:
 
 def may_stay_locked(vm_id: int) -> str:
     """This does not advise pct unlock, because the command may still be running."""
-    repair = "Troubleshooting in the README has the repair"
+    repair = "docs/troubleshooting.md has the repair"
     return f"VM {vm_id} may stay locked, and then cannot start ({repair})"
 
 
@@ -2953,8 +2953,9 @@ def show_status(vm_id: int) -> Success[ContainerStatus]:
       It stays below 100 if the node has fewer CPUs than `cpu`, or the container is pinned to fewer.
       One value can be wrong, even 0, when pvestatd or any container on the node starts or stops.
       While a storage is unreachable, each value may cover less than a second, and so be far from
-      the average; disable that storage until it is back. According to its changelog, pve-manager
-      9.2.22 corrects that measurement.
+      the average. Disabling that storage until it is back helps, but affects all nodes, and keeps
+      its containers from starting. According to its changelog, pve-manager 9.2.22 corrects that
+      measurement.
     - As in Proxmox, disk traffic is counted again for each stacked device, such as the layers of
       LVM-thin. On ZFS, writes and most reads are not counted.
     - After a rollback has shrunk the root disk, `disk_used` is null until the next report. A shrink

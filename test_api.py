@@ -20,7 +20,7 @@ The sections, each of which begins with a comment, come in this order:
                 restart, files that are replaced or hang, the health check, clusters
     operation   metrics, logs, the configuration file, the command line, TLS, systemd
     namespaces  real addresses and processes, starts and mount points
-    documents   the API's description of itself, and the README
+    documents   the API's description of itself, and the manual
     functions   Proxmox's formats, labels, YAML, rules, the outcome rule, the rate limiter
     programs    the demo, install.sh
 """
@@ -46,6 +46,7 @@ import ssl
 import subprocess
 import sys
 import tempfile
+import textwrap
 import time
 from collections import namedtuple
 from pathlib import Path
@@ -88,11 +89,11 @@ ONCE = {"Idempotency-Key": "scale-out-17"}
 REPORT_SECONDS = 3600  # the simulated host reports once, and that must outlast a slow test
 RECENT, TOO_OLD = REPORT_SECONDS - 600, REPORT_SECONDS + 1  # ages of a report
 
-# What install.sh, the lines that it prints, and the README's examples run.
+# What install.sh, the lines that it prints, and the manual's examples run.
 SHELL_COMMANDS = [
     *SYSTEM_COMMANDS, "awk", "chmod", "cp", "curl", "cut", "date", "dirname", "getent", "head",
     "hostname", "id", "jq", "ln", "ls", "mkdir", "mv", "od", "openssl", "rmdir", "sed", "sleep",
-    "sort", "ss", "stat", "tail", "tee", "touch", "tr", "wc",
+    "sha256sum", "sort", "ss", "stat", "tail", "tee", "touch", "tr", "wc",
 ]  # fmt: skip
 
 # Fixtures
@@ -5730,7 +5731,7 @@ def test_a_rollback_on_a_full_thin_pool_is_tried(api):
 
 
 STRAY_VOLUME = Mentions("a volume with the id 105", "no container shows")
-MAY_STAY_LOCKED = Mentions("VM 104 may stay locked", "cannot start", "README", "Troubleshooting")
+MAY_STAY_LOCKED = Mentions("VM 104 may stay locked", "cannot start", "docs/troubleshooting.md")
 
 
 @table(
@@ -10116,7 +10117,7 @@ def test_a_storage_that_hangs_costs_one_thread_and_no_other_figures(api, run_con
     assert count_threads(api) < 40
 
 
-# The API's description of itself, and the README
+# The API's description of itself, and the manual
 
 READ_ONLY_HEADING = "From here on, nothing acts"
 
@@ -10191,6 +10192,24 @@ def used_from_above(text):
             if re.fullmatch(r"[\w.]+", name) and name.partition(".")[0] in guarded:
                 used.add(name)
     return used
+
+
+PAGES = [HERE / "README.md", *sorted(HERE.glob("docs/*.md"))]
+
+
+def read_page(name):
+    return (HERE / f"docs/{name}.md").read_text()
+
+
+def code_blocks(text, language="sh"):
+    """Return the code blocks of a page, also those that are indented in a list."""
+    return [textwrap.dedent(block) for block in re.findall(rf"(?s)```{language}\n(.*?) *```", text)]
+
+
+def recipe(name, heading, language="sh"):
+    """Return the code blocks between a heading of a page and the next heading."""
+    _, section = read_page(name).split(f"# {heading}\n")
+    return code_blocks(section.partition("\n#")[0], language)
 
 
 def test_the_readme_names_the_heading_above_which_the_module_acts():
@@ -10275,9 +10294,8 @@ TROUBLES = {
 
 
 @needs("promtool")
-def test_the_readmes_alerts_name_the_containers_that_are_in_trouble(tmp_path):
-    (rules,) = re.findall(r"(?ms)^```yaml\n(groups:.*?)^```", (HERE / "README.md").read_text())
-    (tmp_path / "rules.yml").write_text(rules)
+def test_the_manuals_alerts_name_the_containers_that_are_in_trouble(tmp_path):
+    shutil.copy(HERE / "docs/lxc-alerts.yml", tmp_path / "rules.yml")
     series, firing = [], []
     for vm_id, (name, (trouble, alert)) in enumerate(TROUBLES.items(), 100):
         for metric, values in {**HEALTHY, **trouble, f'info{{name="{name}"}}': "1+0"}.items():
@@ -10318,8 +10336,8 @@ def test_the_readmes_alerts_name_the_containers_that_are_in_trouble(tmp_path):
 
 
 @needs("promtool")
-def test_the_readmes_filter_for_one_tag_keeps_the_name(tmp_path):
-    (suffix,) = re.findall(r"`(and on .*?)`", (HERE / "README.md").read_text())
+def test_the_manuals_filter_for_one_tag_keeps_the_name(tmp_path):
+    (suffix,) = re.findall(r"`(and on .*?)`", read_page("monitoring"))
     info, tag_info = "lxc_autoscale_container_info", "lxc_autoscale_container_tag_info"
     names = [f'{info}{{container_id="104",name="a"}}', f'{info}{{container_id="106",name="b"}}']
     names += [f'{tag_info}{{container_id="104",tag="web"}}']
@@ -10332,34 +10350,41 @@ def test_the_readmes_filter_for_one_tag_keeps_the_name(tmp_path):
     assert result.returncode == 0, result.stdout + result.stderr
 
 
-def test_the_readmes_repair_of_a_rollback_is_the_one_that_the_daemon_advises():
-    readme = " ".join((HERE / "README.md").read_text().split())
+def test_the_manuals_repair_of_a_rollback_is_the_one_that_the_daemon_advises():
+    page = " ".join(read_page("troubleshooting").split())
     for name, value in {"ID": "104", "NAME": "old", "VG": "pve", "VOL": "vm-104-disk-0"}.items():
-        readme = readme.replace(name, value)
-    assert CREATE_ROOT_DISK.strip("{ ;}") in readme
-    assert f"{CHECK_ROLLBACK} && {FINISH_ROLLBACK}" in readme
+        page = page.replace(name, value)
+    assert CREATE_ROOT_DISK.strip("{ ;}") in page
+    assert f"{CHECK_ROLLBACK} && {FINISH_ROLLBACK}" in page
 
 
-def test_the_readmes_deletion_of_a_half_made_clone_is_the_one_that_the_daemon_advises(api):
+def test_the_manuals_deletion_of_a_half_made_clone_is_the_one_that_the_daemon_advises(api):
     api.host.add(104)
     api.host.inject("clone", 104, exit_status=-signal.SIGKILL)
     response = clone_and_meanwhile(api, lambda: api.host.add(105, lock="create"))
-    (block,) = re.findall(r"```sh\n([^`]*pct destroy[^`]*)```", (HERE / "README.md").read_text())
+    (block,) = re.findall(r"```sh\n([^`]*pct destroy[^`]*)```", read_page("troubleshooting"))
     line = " ".join(block.replace("ID", "105").split())
     assert f"({line})" in response.body["details"]
 
 
-def test_the_readmes_links_lead_to_its_headings():
-    readme = (HERE / "README.md").read_text()
-    headings = re.findall(r"(?m)^#+ (.*)", readme.lower())
-    anchors = {re.sub(r"[^\w -]", "", heading).replace(" ", "-") for heading in headings}
-    links = set(re.findall(r"\]\(#(.*?)\)", readme))
-    assert links
-    assert links - anchors == set()
+def test_the_manuals_links_lead_to_its_files_and_headings():
+    def anchors(path):
+        headings = re.findall(r"(?m)^#+ (.*)", path.read_text().lower())
+        return {re.sub(r"[^\w -]", "", heading).replace(" ", "-") for heading in headings}
+
+    linked = set()
+    for page in PAGES:
+        for name, anchor in re.findall(r"\]\(([^)#]*)#?([^)]*)\)", page.read_text()):
+            target = page.parent / name if name else page
+            assert target.is_file(), (page.name, name)
+            assert not anchor or anchor in anchors(target), (page.name, name, anchor)
+            if page.name == "README.md":
+                linked.add(target)
+    assert linked == set(HERE.glob("docs/*")), "the README leads to every page"
 
 
-def test_the_readme_explains_each_field_of_the_status():
-    rows = (HERE / "README.md").read_text().partition("| Field | Unit |")[2].partition("\n\n")[0]
+def test_the_manual_explains_each_field_of_the_status():
+    rows = read_page("status").partition("| Field | Unit |")[2].partition("\n\n")[0]
     cells = " ".join(re.findall(r"(?m)^\| ([^|]*)", rows))
     assert sorted(re.findall(r"`(\w+)`", cells)) == sorted(STOPPED_STATUS)
 
@@ -10506,7 +10531,7 @@ def test_openapi_declares_byte_counts_as_int64(openapi, name):
         assert fields[field] == {"anyOf": [int64, {"type": "null"}], "description": "in bytes"}
 
 
-def test_openapi_has_what_the_readme_leaves_to_it(openapi):
+def test_openapi_has_what_the_manual_leaves_to_it(openapi):
     assert openapi["info"]["description"] == Mentions(*module.ALIASES, 409, 504, "pool key")
     status = openapi["paths"]["/resource/vm/status"]["get"]
     assert status["description"] == Matches(r"(?s)- `cores`.*\n- `addresses`.*")
@@ -11549,22 +11574,26 @@ def normalize_output(text):
         return re.sub(r"\b[0-9a-f]{8,}|\d+", "0", text.strip())
 
 
-def readme_examples():
-    """Yield (command, output) for each example in the README's console blocks."""
-    text = (HERE / "README.md").read_text()
-    for block in re.findall(r"(?ms)^```console\n(.*?)^```", text):
+def definitions(name):
+    """Return the lines with which a page defines URL and api."""
+    (block,) = [block for block in code_blocks(read_page(name)) if block.startswith("URL=")]
+    return block
+
+
+def printed_examples(page):
+    """Yield (command, output) for each example in a page's console blocks."""
+    for block in code_blocks(page.read_text(), "console"):
         for example in re.split(r"(?m)^\$ ", block)[1:]:
-            yield re.fullmatch(r"(?s)((?:[^\n]*\\\n)*[^\n]*\n)(.*)", example).groups()
+            command, output = re.fullmatch(r"(?s)((?:[^\n]*\\\n)*[^\n]*\n)(.*)", example).groups()
+            yield (definitions(page.stem) if "$URL" in command else "") + command, output
 
 
 @needs("curl")
-def test_the_readmes_examples_respond_as_printed(tmp_path):
-    """The examples build on each other, so they run in order against one demo."""
-    examples = list(readme_examples())
-    assert [command for command, _ in examples if "127.0.0.1:5000" in command] == [], (
-        "that port may belong to a real installation"
+def test_the_manuals_examples_respond_as_printed(tmp_path):
+    examples = [example for page in PAGES for example in printed_examples(page)]
+    assert [command for command, _ in examples if "127.0.0.1:5001" not in command] == [], (
+        "another port may belong to a real installation"
     )
-    examples = [(command, output) for command, output in examples if "127.0.0.1:5001" in command]
     assert len(examples) == 5
     with running_demo(tmp_path, DEMO_COMMAND) as demo:
         for command, printed in examples:
@@ -11572,24 +11601,28 @@ def test_the_readmes_examples_respond_as_printed(tmp_path):
             assert normalize_output(actual) == normalize_output(printed), command
 
 
-def run_readme_retry(api, directory, options="", change_id="scale-out-17"):
-    """Run the README's command for a safe retry, and return what it prints."""
-    blocks = re.findall(r"(?ms)^```sh\n(.*?)^```", (HERE / "README.md").read_text())
-    (command,) = [block.strip() for block in blocks if "--retry" in block]
-    command = command.replace("127.0.0.1:5001", f"127.0.0.1:{api.port}")
-    link_commands(directory, ["curl"])
-    environment = {"KEY": KEY, "CHANGE_ID": change_id, "PATH": str(directory)}
-    return run(
-        [shutil.which("sh"), "-c", f"{command} {options}"], env=environment, cwd=directory
-    ).stdout
+def run_in_shell(api, directory, script, **variables):
+    """Run commands from the manual against a daemon, with its API key in KEY."""
+    if not (directory / "sh").exists():
+        link_commands(directory, SHELL_COMMANDS)
+    script = re.sub(r"127\.0\.0\.1:500[01]\b", f"127.0.0.1:{api.port}", script)
+    environment = {"KEY": KEY, "PATH": str(directory), **variables}
+    return run(["sh", "-c", script], env=environment, cwd=directory)
+
+
+def run_manual_retry(api, directory, options="", change_id="scale-out-17"):
+    """Run the manual's command for a safe retry, and return what it prints."""
+    _, command = recipe("errors", "Safe retries in a script")
+    script = f"{definitions('errors')}{command.strip()} {options}"
+    return run_in_shell(api, directory, script, CHANGE_ID=change_id).stdout
 
 
 @needs("curl")
-def test_the_readmes_retry_gets_one_true_reply_after_a_crash(start, tmp_path):
+def test_the_manuals_retry_gets_one_true_reply_after_a_crash(start, tmp_path):
     old = start()
     old.host.add(104)
     with old.host.hold("clone", 104):
-        client = old.background(run_readme_retry, old, tmp_path)
+        client = old.background(run_manual_retry, old, tmp_path)
         old.host.wait_until_held("clone", 104)
         restart(start, old, signal.SIGKILL)
     assert client.result() == "500"
@@ -11598,38 +11631,35 @@ def test_the_readmes_retry_gets_one_true_reply_after_a_crash(start, tmp_path):
 
 
 @needs("curl")
-def test_the_readmes_retry_can_be_run_again_after_it_has_printed_000(start, tmp_path):
+def test_the_manuals_retry_can_be_run_again_after_it_has_printed_000(start, tmp_path):
     old = start()
     old.host.add(104)
     for name in "first", "down", "again":
         (tmp_path / name).mkdir()
-    assert run_readme_retry(old, tmp_path / "first") == "200"
+    assert run_manual_retry(old, tmp_path / "first") == "200"
     old.stop()
-    assert run_readme_retry(old, tmp_path / "down", "--retry-max-time 1") == "000"
-    assert run_readme_retry(start(host=old.host), tmp_path / "again") == "200"
+    assert run_manual_retry(old, tmp_path / "down", "--retry-max-time 1") == "000"
+    assert run_manual_retry(start(host=old.host), tmp_path / "again") == "200"
     assert json.loads((tmp_path / "again/reply.json").read_text())["data"]["vm_id"] == 100
     assert old.host.changes() == ["pct clone 104 100 --hostname web-03", "pct start 100"]
 
 
 @needs("curl")
-def test_the_readmes_retry_sends_nothing_without_an_idempotency_key(api, tmp_path):
+def test_the_manuals_retry_sends_nothing_without_an_idempotency_key(api, tmp_path):
     api.host.add(104)
-    assert run_readme_retry(api, tmp_path, change_id="") == ""
+    assert run_manual_retry(api, tmp_path, change_id="") == ""
     assert operations(api) == []
 
 
-def run_readme_script(
+def run_manual_script(
     api, directory, rounds, each_round=":", key=KEY, errors=(), path="/scale/cores"
 ):
-    """Run the README's loop for a path for so many rounds, and then its command for pruning."""
-    blocks = re.findall(r"(?ms)^```sh\n(.*?)^```", (HERE / "README.md").read_text())
-    first, *_, pruning = [block for block in blocks if "$URL" in block]
-    (loop,) = [block for block in blocks if f"$URL{path}" in block]
-    script = first.partition("\n\n")[0] + "\n" + loop + pruning  # URL and api come first
-    script = script.replace("127.0.0.1:5001", f"127.0.0.1:{api.port}")
-    link_commands(directory, SHELL_COMMANDS)
+    """Run the manual's loop for a path for so many rounds, and then its command for pruning."""
+    loops = [block for block in code_blocks(read_page("scaling")) if "while sleep" in block]
+    (loop,) = [block for block in loops if f"$URL{path}" in block]
+    (pruning,) = recipe("snapshots", "Delete old snapshots")
     count = f"sleep() {{ round=$((round + 1)); {each_round}; [ $round -le {rounds} ]; }}\n"
-    result = run(["sh", "-c", count + script], env={"KEY": key, "PATH": str(directory)})
+    result = run_in_shell(api, directory, count + definitions("scaling") + loop + pruning, KEY=key)
     assert (result.returncode, result.stderr.splitlines()) == (0, list(errors))
     return result.stdout
 
@@ -11637,9 +11667,9 @@ def run_readme_script(
 @needs("curl", "jq")
 @table("key, error", {"wrong key": ("0" * 32, "API key"), "wrong id": (KEY, "does not exist")})
 @pytest.mark.parametrize("path", ["/scale/cores", "/scale/ram", "/scale/storage/increase"])
-def test_the_readmes_autoscaler_and_pruning_both_print_an_error(api, tmp_path, path, key, error):
+def test_the_manuals_autoscaler_and_pruning_both_print_an_error(api, tmp_path, path, key, error):
     errors = [Mentions(error)] * 2
-    printed = run_readme_script(api, tmp_path, rounds=1, key=key, errors=errors, path=path)
+    printed = run_manual_script(api, tmp_path, rounds=1, key=key, errors=errors, path=path)
     assert printed == Mentions("Skipped")
 
 
@@ -11653,10 +11683,10 @@ def test_the_readmes_autoscaler_and_pruning_both_print_an_error(api, tmp_path, p
         "no limit": ({**RUNNING, "cores": None}, 0.9, Mentions("Skipped")),
     },
 )
-def test_the_readmes_autoscaler_says_when_it_skips(api, tmp_path, container, usage, printed):
+def test_the_manuals_autoscaler_says_when_it_skips(api, tmp_path, container, usage, printed):
     api.host.add(104, **container)
     api.host.report_container(104, cpus=2, cpu=usage)
-    assert run_readme_script(api, tmp_path, rounds=1) == printed
+    assert run_manual_script(api, tmp_path, rounds=1) == printed
 
 
 @needs("curl", "jq")
@@ -11673,10 +11703,10 @@ def test_the_readmes_autoscaler_says_when_it_skips(api, tmp_path, container, usa
         "no limit": ({**RUNNING, "cores": None}, 0.9, []),
     },
 )
-def test_the_readmes_autoscaler_follows_the_load(api, tmp_path, container, usage, cores):
+def test_the_manuals_autoscaler_follows_the_load(api, tmp_path, container, usage, cores):
     api.host.add(104, **container)
     api.host.report_container(104, cpus=container.get("cores") or 2, cpu=usage)
-    run_readme_script(api, tmp_path, rounds=3)
+    run_manual_script(api, tmp_path, rounds=3)
     assert api.host.changes() == [f"pct set 104 --cores {count}" for count in cores]
 
 
@@ -11691,13 +11721,13 @@ def test_the_readmes_autoscaler_follows_the_load(api, tmp_path, container, usage
         "four in a row": ([0, 0, 0, 0], [3, 2]),
     },
 )
-def test_the_readmes_autoscaler_scales_down_after_two_low_readings(api, tmp_path, readings, cores):
+def test_the_manuals_autoscaler_scales_down_after_two_low_readings(api, tmp_path, readings, cores):
     api.host.add(104, running=True, cores=4)
     reports = api.host.pve / ".rrd"
     for number, share in enumerate([*readings, "U"], 1):  # the last sleep ends the loop
         api.host.report_container(104, cpus=4, cpu=share)
         shutil.copy(reports, f"{reports}.{number}")
-    run_readme_script(api, tmp_path, len(readings), f"cat '{reports}'.$round >'{reports}'")
+    run_manual_script(api, tmp_path, len(readings), f"cat '{reports}'.$round >'{reports}'")
     assert api.host.changes() == [f"pct set 104 --cores {count}" for count in cores]
 
 
@@ -11721,12 +11751,12 @@ def test_the_readmes_autoscaler_scales_down_after_two_low_readings(api, tmp_path
         "idle below the minimum": (1024, 300, 600, []),
     },
 )
-def test_the_readmes_memory_loop_adds_headroom(api, tmp_path, memory, used, uptime, limits):
+def test_the_manuals_memory_loop_adds_headroom(api, tmp_path, memory, used, uptime, limits):
     api.host.add(104, running=True, memory=memory)
     api.host.report_container(104, uptime=uptime)
     stat = f"anon {(used - 150) * MIB}\nfile {100 * MIB}\nshmem {100 * MIB}"
     set_cgroup(api.host, current=(used - 50) * MIB, stat=stat, swap_current=50 * MIB)
-    printed = run_readme_script(api, tmp_path, rounds=1, path="/scale/ram")
+    printed = run_manual_script(api, tmp_path, rounds=1, path="/scale/ram")
     assert api.host.changes() == [f"pct set 104 --memory {limit}" for limit in limits]
     assert printed.splitlines() == [Mentions(f"Memory set to {limit} MB") for limit in limits]
 
@@ -11742,10 +11772,10 @@ def test_the_readmes_memory_loop_adds_headroom(api, tmp_path, memory, used, upti
         "above the maximum": ("40G", 36, []),
     },
 )
-def test_the_readmes_disk_loop_grows_up_to_its_maximum(api, tmp_path, size, used, sizes):
+def test_the_manuals_disk_loop_grows_up_to_its_maximum(api, tmp_path, size, used, sizes):
     api.host.add(104, running=True, rootfs=f"local-lvm:vm-104-disk-0,size={size}")
     api.host.report_container(104, maxdisk=int((used + 1) * GIB), disk=int(used * GIB))
-    printed = run_readme_script(api, tmp_path, rounds=3, path="/scale/storage/increase")
+    printed = run_manual_script(api, tmp_path, rounds=3, path="/scale/storage/increase")
     assert api.host.changes() == [f"pct resize 104 rootfs {each}" for each in sizes]
     assert printed.splitlines() == [Mentions("Storage increased")] * len(sizes)
 
@@ -11753,10 +11783,10 @@ def test_the_readmes_disk_loop_grows_up_to_its_maximum(api, tmp_path, size, used
 @needs("curl", "jq")
 @pytest.mark.parametrize("path", ["/scale/ram", "/scale/storage/increase"])
 @table("container", {"stopped": {}, "figures are missing": {**RUNNING, "node": "pve2"}})
-def test_the_readmes_memory_and_disk_loops_say_when_they_skip(cluster, tmp_path, path, container):
+def test_the_manuals_memory_and_disk_loops_say_when_they_skip(cluster, tmp_path, path, container):
     cluster.host.add(104, memory=4096, **container)
     cluster.host.report_container(104, mem=100 * MIB)
-    assert run_readme_script(cluster, tmp_path, rounds=1, path=path) == Mentions("Skipped")
+    assert run_manual_script(cluster, tmp_path, rounds=1, path=path) == Mentions("Skipped")
     assert cluster.host.changes() == []
 
 
@@ -11766,22 +11796,129 @@ def test_the_readmes_memory_and_disk_loops_say_when_they_skip(cluster, tmp_path,
     "lock, printed, commands",
     {"locked": ("backup", Mentions("Skipped", "lock"), 0), "free": (None, Mentions("success"), 1)},
 )
-def test_the_readmes_loops_scale_only_without_a_lock(api, tmp_path, path, lock, printed, commands):
+def test_the_manuals_loops_scale_only_without_a_lock(api, tmp_path, path, lock, printed, commands):
     api.host.add(104, running=True, lock=lock)
     api.host.report_container(104, cpu=0.9, maxdisk=8 * GIB, disk=7 * GIB)
     set_cgroup(api.host, current=1900 * MIB, stat=f"anon {1900 * MIB}\nfile 0\nshmem 0")
-    assert run_readme_script(api, tmp_path, rounds=1, path=path) == printed
+    assert run_manual_script(api, tmp_path, rounds=1, path=path) == printed
     assert (len(api.host.changes()), samples_of(api, "scaling_failures")) == (commands, {})
 
 
 @needs("curl", "jq")
-def test_the_readmes_pruning_keeps_the_newest_three_and_other_snapshots(api, tmp_path):
+def test_the_manuals_pruning_keeps_the_newest_three_and_other_snapshots(api, tmp_path):
     api.host.add(104)
     names = ["by_hand", "auto_e", "auto_d", "auto_c", "auto_b", "auto_a"]
     for second, name in enumerate(names, 1):
         api.host.append_to_config(104, "", f"[{name}]", f"snaptime: {second}")
-    run_readme_script(api, tmp_path, rounds=0)
+    run_manual_script(api, tmp_path, rounds=0)
     assert api.host.snapshots(104) == ["by_hand", "auto_c", "auto_b", "auto_a"]
+
+
+@needs("curl")
+def test_the_manuals_snapshot_can_be_rolled_back(api, tmp_path):
+    api.host.add(104)
+    steps = recipe("snapshots", "Take a snapshot") + recipe("snapshots", "Roll back")
+    run_in_shell(api, tmp_path, definitions("snapshots") + "".join(steps))
+    assert api.host.changes() == ["pct snapshot 104 auto_1", "pct rollback 104 auto_1"]
+
+
+@needs("curl", "openssl")
+def test_the_manuals_clone_is_made_once_and_started_with_its_own_address(api, tmp_path):
+    api.host.add(104, **STATIC)
+    key, clone, power_on = recipe("clones", "Clone a running container with a static address")
+    script = "sleep() { :; }\n" + definitions("clones") + key + clone + clone + power_on
+    first, again, started = map(json.loads, run_in_shell(api, tmp_path, script).stdout.splitlines())
+    assert first["data"] == {"vm_id": 120, "started": False}
+    assert again == first
+    assert started == {"status": "success", "message": "Started VM 120"}
+    assert api.host.config(120)["net0"] == Mentions("ip=192.0.2.20/24", "gw=192.0.2.1")
+    assert api.host.is_running(120)
+
+
+@needs("curl", "jq")
+def test_the_manual_finds_a_request_that_has_timed_out(start, tmp_path):
+    api = start(proxmox={"change_timeout_seconds": 1})
+    api.host.add(104)
+    (listing,) = recipe("errors", "My request timed out")
+
+    def find():
+        (row,) = json.loads(run_in_shell(api, tmp_path, definitions("errors") + listing).stdout)
+        return row["endpoint"], row["parameters"], row["state"]
+
+    with api.host.hold("set", 104):
+        assert change(api, "set").status == 504
+        assert find() == ("/scale/cores", {"vm_id": 104, "cores": 1}, "running")
+    wait_until(lambda: find()[2] == "done")
+
+
+@needs("curl", "jq")
+def test_the_manual_grows_the_demos_mount_point_exactly_once(demo):
+    def shell(step):
+        script = (definitions("scaling") + step).replace("127.0.0.1:5001", demo.address)
+        return json.loads(demo.shell(script))
+
+    read, grow = recipe("scaling", "Grow a mount point exactly once")
+    assert [(row["disk"], row["size_gb"]) for row in shell(read)] == [("mp0", 20)]
+    assert shell(grow)["status"] == "success"
+    assert f'"{shell(grow)["error"]}"' in read_page("scaling")
+    assert [(row["disk"], row["size_gb"]) for row in shell(read)] == [("mp0", 30)]
+
+
+@needs("curl", "sha256sum", "gzip", "zgrep")
+def test_the_manual_locks_out_a_leaked_key_and_finds_its_changes(api, tmp_path):
+    steps = recipe("security", "A key has leaked")
+    note, check, search = (step.replace("THE LEAKED KEY", KEY) for step in steps)
+    api.host.add(104)
+    link_commands(tmp_path, ["gzip", "zgrep", "expr"])
+    noted = run_in_shell(api, tmp_path, note).stdout.strip()
+    with api.host.hold("snapshot", 104):
+        begun = api.background(change, api, "snapshot")
+        api.host.wait_until_held("snapshot", 104)
+        queued = api.background(change, api, "destroy")
+        wait_for_states(api, ["waiting", "running"])
+        reload_with(api, authentication={"api_key": OTHER_KEY})
+        assert run_in_shell(api, tmp_path, check).stdout.endswith("\n401\n")
+    assert (begun.result().status, queued.result().status) == (200, 403)
+    assert change(api, "set", key=OTHER_KEY).status == 200
+    api.wait_for_log("/scale/cores")
+    log = shlex.quote(str(api.host.directory / "log_file"))
+    search = search.replace("FINGERPRINT", noted).replace("/var/log/autoscaleapi.log", log)
+    found = run_in_shell(api, tmp_path, search).stdout
+    assert set(re.findall(r"/\w+/\w+", found)) == {"/snapshot/create", "/clone/delete"}
+
+
+@needs("curl", "openssl")
+@table("pinned, found", {"its own pin": ("localhost", True), "another pin": ("other", False)})
+def test_the_manuals_first_request_trusts_only_the_pin(start, certificate, tmp_path, pinned, found):
+    api = start(server=tls_settings(certificate))
+    make_certificate(tmp_path, "other")
+    to_pin = "openssl pkey -pubout -outform der | openssl dgst -sha256 -binary | openssl base64"
+    pin = run_in_shell(api, tmp_path, f"cat {pinned}.key | {to_pin}").stdout.strip()
+    *_, script = recipe("installation", "From the installation to the first request")
+    for name, value in {"NODE": "127.0.0.1", "THE API KEY": KEY, "…": pin}.items():
+        script = script.replace(name, value)
+    result = run_in_shell(api, tmp_path, script, KEY="")
+    assert (result.returncode, "Found 0 containers" in result.stdout) == (0 if found else 90, found)
+
+
+@needs("promtool")
+def test_the_manuals_prometheus_setup_is_valid(check_config, certificate, tmp_path):
+    keys, settings = recipe("monitoring", "Set up Prometheus with the alerts", "yaml")
+    keys = keys.replace("THE KEY THAT OPENSSL PRINTED", READ_KEY) + f"  api_key: {KEY}\n"
+    assert check_config(keys).stdout == Mentions(f"{fingerprint(READ_KEY)}, read-only")
+    (tmp_path / "api-key.txt").write_text(f"{READ_KEY}\n")
+    shutil.copy(certificate.pem, tmp_path / "pve-root-ca.pem")
+    shutil.copy(HERE / "docs/lxc-alerts.yml", tmp_path)
+    (tmp_path / "prometheus.yml").write_text(settings.replace("/etc/prometheus", str(tmp_path)))
+    result = run(["promtool", "check", "config", tmp_path / "prometheus.yml"])
+    assert (result.returncode, result.stdout) == (0, Mentions("13 rules found"))
+
+
+@needs("curl", "jq")
+def test_the_manual_prints_the_notes_on_rarer_cases(api, tmp_path):
+    (command,) = recipe("troubleshooting", "Notes on rarer cases")
+    printed = run_in_shell(api, tmp_path, definitions("errors") + command).stdout
+    assert printed == Mentions("pool key", "== /clone/delete", "pvesm free")
 
 
 # install.sh, with a simulated systemctl

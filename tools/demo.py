@@ -122,7 +122,7 @@ def update_usage(host, vm_id, config, seconds, load, memory_demand):
         maxmem=memory,
         mem=memory_used,
         maxdisk=8 * GIB,
-        disk=6600 * MIB + cpu_usec * 10 % (300 * MIB),  # full enough for the README's loop
+        disk=6600 * MIB + cpu_usec * 10 % (300 * MIB),  # full enough for the manual's loop
         netin=cpu_usec // 10,
         netout=cpu_usec * 2,
         diskread=disk_read,
@@ -134,7 +134,8 @@ def run_demo(directory, port, command):
     """Run the daemon until the demo is interrupted, and return the exit status."""
     host = Host(directory)
     host.add(104, running=True, hostname="web-01", tags="web")
-    host.add(106, running=True, hostname="db-01", cores=4, memory=8192, tags="db")
+    volume = "local-lvm:vm-106-disk-1,mp=/srv/db,size=20G"
+    host.add(106, running=True, hostname="db-01", cores=4, memory=8192, mp0=volume, tags="db")
     host.add(107, hostname="batch", cores=None, tags="batch")
     host.add_to_pool("web", 104)
     started = time.time() - UPTIME_SECONDS
