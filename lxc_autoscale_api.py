@@ -1026,12 +1026,13 @@ def fetch_conflict(
     names = [f"VM {vm_id} ({state})" for vm_id, state in active.items()]
     for vm_id in sorted(owners - active.keys()):
         names.append(f"VM {vm_id}" if active else f"the stopped VM {vm_id}")
+    more = f" and {len(names) - 3} more" if len(names) > 3 else ""
+    whom = ", ".join(names[:3]) + more
     # A source that has its own gateway's address is set up that way on purpose.
     if gateways := (claims.keys() & own.gateways()) - source.static_addresses():
         shared |= gateways
-        names.insert(0, "its gateway")
-    more = f" and {len(names) - 3} more" if len(names) > 3 else ""
-    text = f"{', '.join(sorted(map(str, shared)))} with {', '.join(names[:3])}{more}"
+        whom = f"its gateway and with {whom}" if whom else "its gateway"
+    text = f"{', '.join(sorted(map(str, shared)))} with {whom}"
     return (text if shared else ""), bool(active or gateways)
 
 

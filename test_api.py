@@ -1946,11 +1946,14 @@ def test_a_gateways_address_that_the_source_has_too_is_not_in_use(api, parameter
     assert_success(change(api, "clone", **parameters), CLONED, STARTED_CLONE)
 
 
-@table("running, owner", {"running": (True, "VM 106 (running)"), "stopped": (False, "VM 106")})
+@table(
+    "running, owner",
+    {"running": (True, "VM 106 (running)"), "stopped": (False, "the stopped VM 106")},
+)
 def test_a_container_with_the_gateways_address_is_named(api, running, owner):
     api.host.add(104, **STATIC)
     api.host.add(106, running=running, net0="name=eth0,ip=192.0.2.1/24")
-    warning = Mentions("not started", "192.0.2.1 with its gateway", owner)
+    warning = Mentions("not started", f"192.0.2.1 with its gateway and with {owner};")
     response = change(api, "clone", ip="192.0.2.1/24")
     assert_success(response, CLONED, warned([warning], STOPPED_CLONE))
 
