@@ -10383,7 +10383,7 @@ def test_the_manuals_links_lead_to_its_files_and_headings():
             assert not anchor or anchor in anchors(target), (page.name, name, anchor)
             if page.name == "README.md":
                 linked.add(target)
-    assert linked == set(HERE.glob("docs/*")), "the README leads to every page"
+    assert linked == set(HERE.glob("docs/[!.]*")), "the README leads to every page"
 
 
 def test_the_manual_explains_each_field_of_the_status():
