@@ -11863,7 +11863,7 @@ def test_the_manual_grows_the_demos_mount_point_exactly_once(demo):
     read, grow = recipe("scaling", "Grow a mount point exactly once")
     assert [(row["disk"], row["size_gb"]) for row in shell(read)] == [("mp0", 20)]
     assert shell(grow)["status"] == "success"
-    assert f'"{shell(grow)["error"]}"' in read_page("scaling")
+    assert f'"{shell(grow)["error"]}"' in " ".join(read_page("scaling").split())
     assert [(row["disk"], row["size_gb"]) for row in shell(read)] == [("mp0", 30)]
 
 
