@@ -938,7 +938,8 @@ def set_address(change: Change, vm_id: int, ip: str, gateway: str) -> None:
     change.pct(SET, vm_id=vm_id, net0=net0)
     if "/" in other_ip:
         cause = f"{other_ip} belongs to its source, and was removed"
-        change.warn(f"VM {vm_id} has no IPv{other or 4} address in net0: {cause}")
+        family = "IPv6" if ":" in other_ip else "IPv4"
+        change.warn(f"VM {vm_id} has no {family} address in net0: {cause}")
     if ip == "dhcp" or gateway:
         return
     inherited = options.get(f"gw{version}")
@@ -2332,7 +2333,10 @@ PREAMBLE = any_of(
 CLEANUP = "snapshot create failed: starting cleanup$"
 # Lines on stdout that a client should see as warnings.
 WARNING = any_of(
-    "WARN: |hookscript error |Failed to remove |can't lock file ",
+    "WARN: ",
+    "hookscript error ",
+    "Failed to remove ",
+    "can't lock file ",
     "unable to apply pending change ",  # a container may start without its new mount point
     "ignore deletion of ",  # a deletion leaves the volumes of others
 )
@@ -3309,7 +3313,7 @@ def parse_volume(text: str) -> VolumeID:
     """Parse `local:104/data.raw` or `tank:subvol-104-disk-1` (parse_volname in PVE::Storage)."""
     storage, _, path = text.partition(":")
     *_, directory, name = f"/{path}".split("/")  # a linked clone's path begins with its template's
-    # The TrueNAS plugin writes vol-vm-104-disk-1-lun3, and LINSTOR's pm-1a2b3c4d_104.
+    # Two plugins have other forms: vol-vm-104-disk-1-lun3 (TrueNAS) and pm-1a2b3c4d_104 (LINSTOR).
     found = re.match("(?:[a-z]+|vol-vm)-([0-9]+)-|pm-[0-9a-f]{8}_([0-9]+)$", name)
     in_name = to_int(found[1] or found[2]) if found else None
     return VolumeID(storage, to_int(directory) or in_name, name)
@@ -3737,7 +3741,7 @@ class Container:
         return self.addresses_in("gw", "gateway")
 
     def addresses_in(self, option: str, raw_key: str) -> set[IPAddress]:
-        """Return the addresses of both IP versions in an option of netN, and in such raw lines."""
+        """Return the addresses in netN's OPTION and OPTION6, and in lxc.net.N.ipvX.RAW_KEY."""
         texts = self.conf.network_options(option) + self.conf.network_options(f"{option}6")
         for key, value in self.conf.raw_lines:
             if re.fullmatch(rf"lxc\.net\.\d+\.ipv[46]\.{raw_key}", key):
@@ -3976,7 +3980,7 @@ def storages() -> dict[str, Storage]:
 
 
 def is_separate_on_each_node(name: str) -> bool:
-    """Return False for a storage that may be a network share or a SAN, which need not be marked."""
+    """Go by a storage's type too, because people forget to mark a network share or SAN shared."""
     storage = storages().get(name)
     if not storage or BOOLEANS.get(storage.options.get("shared", "no").lower(), True):
         return False  # a bare `shared` counts as true

@@ -1,7 +1,8 @@
 # Configuration of lxc_autoscale_api. Each setting shows its default; only api_key is required.
 # To apply a change:  lxc_autoscale_api.py --check-config && systemctl reload lxc_autoscale_api
 # A change of server.host or server.port needs a restart instead. Until then, the daemon stays at
-# its old address, and edits that weaken its protection wait. API keys and containers do not wait.
+# its old address, and edits that weaken its protection wait. A reload still applies the API keys
+# and the section containers.
 # An invalid file is reported as FILE:LINE: problem, and the daemon keeps its old configuration.
 # The format is a subset of YAML (sections, key: value, lists, comments), of at most 1 MB.
 
