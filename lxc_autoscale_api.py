@@ -3,8 +3,8 @@
 
 It runs as root, and changes containers only by running Proxmox's own commands: `pct`, and
 `ha-manager` for containers under Proxmox HA. In a cluster it runs them on the container's node, as
-root over SSH, like Proxmox's own tools. To read, it also runs `lvs`, `zfs get`, `df`, `dmesg` and
-`grep`.
+root over SSH, like Proxmox's own tools. To read, it also runs `lvs`, `zfs get`, `df`, `dmesg`,
+`pvesm list` and `grep`.
 
 To know all that it can do to your host, read as far as "From here on, nothing acts". Everything
 that starts a process, changes a container or writes a file other than a log is above that heading:
@@ -57,7 +57,7 @@ from concurrent.futures import TimeoutError as FutureTimeout
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, field, fields, is_dataclass, replace
 from enum import Enum, auto
-from functools import cached_property, lru_cache, partial
+from functools import cache, cached_property, lru_cache, partial
 from glob import glob
 from heapq import heappop, heappush
 from http.server import ThreadingHTTPServer
@@ -1067,6 +1067,11 @@ def delete_clone(change: Change, vm_id: int) -> None:
     the container's id but is not in its configuration also stays. On btrfs, freeing the space takes
     5 to 40 s or more.
 
+    For a deletion or a rollback, equal volume names on two nodes count as one shared volume, unless
+    `pvesm list` shows the volume on both, neither container is migrating, and the storage is
+    LVM-thin, ZFS, btrfs or `local` without the mark `shared`. If a storage plugin's names show no
+    owner, the container that you delete counts as the owner.
+
     Repeat a deletion that was cut off; it usually leaves no lock. Before pve-container 6.1.11, that
     fails on btrfs with `Could not statfs` if a volume is already gone. Create each missing volume
     under its old name, as in `pvesm alloc STORAGE ID vm-ID-disk-0.raw 1M`, and then delete again.
@@ -1678,7 +1683,7 @@ def carry_out(operation: Operation) -> Result:
         before = {each: fetch_container(node, each) for each in operation.vm_ids}
         refuse_if_replaced(before[vm_id], operation)
         if at_risk := volumes_at_risk(before[vm_id], operation):
-            check_shared_volumes(at_risk, node, operation)
+            check_shared_volumes(at_risk, before[vm_id], operation)
         record_begun(operation)
     except ApiError as error:
         return failure(error, NOTHING_DONE)
@@ -1713,10 +1718,11 @@ def volumes_at_risk(ct: Container, operation: Operation) -> set[VolumeID]:
     return set()
 
 
-def check_shared_volumes(at_risk: set[VolumeID], node: Node, operation: Operation) -> None:
-    """Apply the restrictions to the owners and the protected containers that mount such volumes."""
+def mounts_to_guard(at_risk: set[VolumeID], operation: Operation) -> list[tuple[Container, str]]:
+    """Return the owners and the protected containers that mount such volumes, with the volumes."""
     route, protected = operation.route, config.containers.protected
     owners = {volume.owner for volume in at_risk if volume.owner}
+    mounts = []
     for vm_id in sorted({*protected, *owners} - {operation.vm_id}):
         try:
             other = find(vm_id, on_any_node=True)  # an unmanaged node may share the storage
@@ -1726,18 +1732,43 @@ def check_shared_volumes(at_risk: set[VolumeID], node: Node, operation: Operatio
             volume = parse_volume(disk.volume)
             if volume not in at_risk:
                 continue
-            if other.node.name != node.name and is_separate_on_each_node(volume.storage):
-                continue  # it is another volume with the same name
             options = parse_properties(other.conf.values[key])
             only_reads = BOOLEANS.get(options.get("ro", "").lower())
             is_harmed = route.call is delete_clone or not only_reads  # a reader loses no writes
             if vm_id == volume.owner or (vm_id in protected and is_harmed):
-                try:
-                    check_change(route, {"vm_id": vm_id})
-                    confine(operation.key, route, {"vm_id": vm_id})
-                except ApiError as error:
-                    harm = f"VM {vm_id} would lose data on the shared volume {disk.volume}"
-                    raise ApiError(error.status, f"{error.message}; {harm}") from None
+                mounts.append((other, disk.volume))
+    return mounts
+
+
+def check_shared_volumes(at_risk: set[VolumeID], ct: Container, operation: Operation) -> None:
+    """Apply the restrictions to the other containers that would lose data."""
+    fetch_once = cache(fetch_volumes)
+    for other, name in mounts_to_guard(at_risk, operation):  # all locks are read before any listing
+        try:
+            check_change(operation.route, {"vm_id": other.vm_id})
+            confine(operation.key, operation.route, {"vm_id": other.vm_id})
+        except ApiError as refusal:
+            try:
+                if has_separate_volume(other, ct, parse_volume(name), fetch_once):
+                    continue
+                harm = f"VM {other.vm_id} would lose data on the shared volume {name}"
+            except ApiError as error:
+                harm = f"could not check whether VM {other.vm_id} shares {name}: {error.message}"
+            raise ApiError(refusal.status, f"{refusal.message}; {harm}") from None
+
+
+def has_separate_volume(
+    other: Container, ct: Container, volume: VolumeID, fetch: Callable[..., set[VolumeID]]
+) -> bool:
+    """A migration takes the owner's volume along, and leaves a borrower only the volume's name."""
+    if other.node.name == ct.node.name or not is_separate_on_each_node(volume.storage):
+        return False
+    if "migrate" in (other.conf.lock, ct.conf.lock):  # near its end, both nodes list the volume
+        raise ApiError(409, "one of the two containers is locked (migrate)")
+    if other.node.name not in [node.name for node in cluster().managed_nodes()]:
+        raise ApiError(409, f"this daemon does not manage node '{other.node.name}'")
+    listings = (fetch(node, volume.storage, volume.owner) for node in (other.node, ct.node))
+    return volume.owner is not None and all(volume in listing for listing in listings)
 
 
 def find_clone_macs(result: Result) -> set[str] | None:
@@ -2832,6 +2863,14 @@ def fetch_free_space_or_report(node: Node, storage: Storage) -> float | None:
 def fetch_zfs_size(node: Node, dataset: str, zfs_property: str) -> int | None:
     lines = fetch_lines(node, "zfs get", ["-Hp", "-o", "value", zfs_property, dataset])
     return to_int(lines[-1]) if lines else None
+
+
+def fetch_volumes(node: Node, storage: str, owner: int) -> set[VolumeID]:
+    """Return a guest's volumes on a node. Without --vmid, a large storage takes many seconds."""
+    step = run_to_read(node, "pvesm list", [storage, "--vmid", str(owner)])
+    if step.exit:
+        raise ApiError(503, f"pvesm list failed on node '{node.name}': {step.last_line}")
+    return {parse_volume(line.split()[0]) for line in step.out if line.startswith(f"{storage}:")}
 
 
 def fetch_kernel_log(node: Node) -> list[str] | None:

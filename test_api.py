@@ -4811,6 +4811,7 @@ def test_which_storages_have_separate_volumes_on_each_node(start, storage, secti
     (api.host.pve / "storage.cfg").write_text(f"{section}\n")
     for vm_id, node in (104, "pve1"), (106, "pve2"):
         api.host.add(vm_id, node=node, mp0=f"{storage}:vm-104-disk-1,mp=/data")
+        api.host.add_volume(f"{storage}:vm-104-disk-1", 104, node)
     assert change(api, "destroy").status == status
     assert api.host.exists(104) == (status == 403)
 
@@ -4820,8 +4821,99 @@ def test_equal_names_on_a_local_storage_are_one_volume_only_on_one_node(start, n
     api = start(nodes=NODES, containers={"allowed": [104]})
     api.host.add(104, node="pve2", snapshots=["old"], **MOUNT)
     api.host.add(106, node=node, **MOUNT)
+    api.host.add_volume(SHARED, 106, "pve1", "pve2")
     assert change(api, "rollback").status == status
     assert api.host.changes() == (["pct rollback 104 old"] if status == 200 else [])
+
+
+@pytest.fixture
+def start_with_far_borrower(start):
+    """Start a daemon on pve1, which has the owner 106. The protected borrower 108 is on pve2."""
+
+    def start_daemon(listed_on=("pve1", "pve2"), **options):
+        api = start(nodes=NODES, containers={"protected": [108, 109]}, **options)
+        api.host.add(106, snapshots=["old"], **MOUNT)
+        api.host.add(108, node="pve2", **MOUNT)
+        api.host.add_volume(SHARED, 106, *listed_on)
+        return api
+
+    return start_daemon
+
+
+@pytest.mark.parametrize("kind", ["rollback", "destroy"])
+@table("nodes", {"the owner has migrated": ["pve1"], "only the borrower's": ["pve2"], "none": []})
+def test_a_volume_is_shared_unless_both_nodes_list_it(start_with_far_borrower, kind, nodes):
+    api = start_with_far_borrower(listed_on=nodes)
+    api.host.add_volume(f"{SHARED}0", 106, "pve1", "pve2")  # its name only begins the same
+    assert_spared(api, change(api, kind, 106), "VM 108 would lose data", SHARED)
+
+
+def test_each_node_lists_an_owners_volumes_once_for_each_request(start_with_far_borrower):
+    api = start_with_far_borrower()
+    second = "local-zfs:subvol-106-disk-2,mp=/more"
+    api.host.add(106, snapshots=["old"], mp1=second, **MOUNT)
+    api.host.add(109, node="pve2", mp1=second, **MOUNT)
+    api.host.add_volume("local-zfs:basevol-900-disk-2/subvol-106-disk-2", 106, "pve1", "pve2")
+    assert_success(change(api, "rollback", 106), TEXT)
+    assert_success(change(api, "destroy", 106), TEXT)
+    calls = [(call.node, shlex.join(call.argv)) for call in api.host.calls("pvesm")]
+    assert calls == [(node, "pvesm list local-zfs --vmid 106") for node in ("pve2", "pve1")] * 2
+
+
+def test_one_separate_volume_does_not_excuse_another_borrower(start_with_far_borrower):
+    api = start_with_far_borrower()
+    api.host.add(109, node="pve4", **MOUNT)
+    assert_spared(api, change(api, "destroy", 106), "VM 109 would lose data")
+
+
+def test_no_volumes_are_listed_for_a_request_that_is_allowed_anyway(cluster):
+    cluster.host.add(104, snapshots=["old"], **MOUNT)
+    cluster.host.add(106, node="pve2", **MOUNT)
+    assert_success(change(cluster, "rollback"), TEXT)
+    assert cluster.host.calls("pvesm") == []
+
+
+@table("vm_id, node", {"the owner": (106, "pve1"), "the borrower": (108, "pve2")})
+def test_a_listing_proves_nothing_during_a_migration(start_with_far_borrower, vm_id, node):
+    api = start_with_far_borrower()
+    api.host.add(vm_id, node=node, lock="migrate", **MOUNT)
+    assert_spared(api, change(api, "destroy", 106), "could not check", SHARED, "migrate")
+
+
+def test_a_migration_that_ends_during_a_listing_still_counts(start_with_far_borrower):
+    api = start_with_far_borrower()
+    api.host.add(109, node="pve2", lock="migrate", **MOUNT)
+    with api.host.hold("pvesm", "pve1"):
+        deletion = api.background(change, api, "destroy", 106)
+        api.host.wait_until_held("pvesm", "pve1")
+        api.host.migrate(109, "pve2")
+    assert_spared(api, deletion.result(), "VM 109", "migrate")
+
+
+@pytest.mark.parametrize("node", ["pve1", "pve2"])
+def test_a_failed_listing_proves_nothing(start_with_far_borrower, node):
+    api = start_with_far_borrower()
+    api.host.inject("pvesm", node, stdout=f"{SHARED} subvol\n", stderr="got timeout\n")
+    assert_spared(api, change(api, "destroy", 106), "could not check", SHARED, node, "got timeout")
+
+
+@table(
+    "mode, offline, cause",
+    {"offline": ("auto", ["pve2"], "offline"), "unmanaged": ("off", [], "does not manage")},
+)
+def test_a_borrower_out_of_reach_is_spared(start_with_far_borrower, mode, offline, cause):
+    api = start_with_far_borrower(proxmox={"cluster": mode})
+    api.host.set_members(offline=offline)
+    assert_spared(api, change(api, "destroy", 106), "could not check", "pve2", cause)
+    assert api.host.calls() == []
+
+
+def test_a_local_volume_without_an_owner_counts_as_shared(start_with_far_borrower):
+    api = start_with_far_borrower()
+    for vm_id, node in (106, "pve1"), (108, "pve2"):
+        api.host.add(vm_id, node=node, mp0="local-zfs:data,mp=/data")
+    assert_spared(api, change(api, "destroy", 106), "VM 108", "local-zfs:data")
+    assert api.host.calls() == []
 
 
 @pytest.mark.parametrize("volume", ["drbd:pm-1a2b3c4d_106", "truenas:vol-vm-106-disk-1-lun3"])

@@ -1,4 +1,4 @@
-"""The commands of a simulated Proxmox VE host: pct, ha-manager, LVM, zfs, df, dmesg and ssh.
+"""The commands of a simulated Proxmox VE host: pct, ha-manager, pvesm, LVM, zfs, df, dmesg and ssh.
 
 Each command is a script in the host's `bin` directory. All state is in files below the host's
 directory, which `simulated_host.Host` creates and describes.
@@ -706,7 +706,23 @@ def end_with(fault):
     return fault["exit_status"]
 
 
-# lvcreate, zfs, df and dmesg
+# pvesm, lvcreate, zfs, df and dmesg
+
+
+def pvesm(arguments):
+    """List a guest's volumes on a storage of this node; see `Host.add_volume`."""
+    log_call()
+    if len(arguments) != 4 or arguments[::2] != ["list", "--vmid"]:
+        raise CommandError(f"not simulated: pvesm {' '.join(arguments)}", 255)
+    wait_while_held("pvesm", this_node())
+    if fault := injected_fault("pvesm", this_node()):
+        return end_with(fault)
+    storage, vm_id = arguments[1::2]
+    print(f"{'Volid':32} Format  Type            Size VMID")
+    for volume, owner in read_record(f"{ROOT}/state/volumes.{this_node()}").items():
+        if volume.startswith(f"{storage}:") and str(owner) == vm_id:
+            print(f"{volume:32} raw     rootdir   8589934592 {owner}")
+    return 0
 
 
 def lvcreate(arguments):
@@ -833,6 +849,7 @@ def ssh(arguments):
 COMMANDS = {
     "pct": pct,
     "ha-manager": ha_manager,
+    "pvesm": pvesm,
     "lvs": lvs,
     "lvcreate": lvcreate,
     "zfs": zfs,

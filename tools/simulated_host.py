@@ -356,6 +356,12 @@ class Host:
         for vm_id in commands.read_record(self.directory / "state/ha"):
             commands.update_ha(self.directory, vm_id)
 
+    def add_volume(self, volume, owner, *nodes):
+        """Let pvesm list a volume, such as "local-lvm:vm-104-disk-1", on these nodes."""
+        for node in nodes:
+            path = self.directory / f"state/volumes.{node}"
+            commands.write_record(path, {**commands.read_record(path), volume: owner})
+
     def fill_pool(self, pool, data_percent, metadata_percent=1.5, node=None, health="-"):
         """Set the usage of a thin pool, such as "pve/data". Each pool has 100 GB.
 
@@ -472,7 +478,7 @@ class Host:
     ):
         """Make a command print this output and exit with this status, until `clear_fault`.
 
-        `command` and `target` are a pct command and a container id, ("ssh", node),
+        `command` and `target` are a pct command and a container id, "ssh" or "pvesm" with a node,
         or "list", "lvs", "lvcreate" or "dmesg" with "all". A negative exit status is a signal.
         The command does its normal work first only if `works` is true. `lock` and `running` are the
         state in which it leaves the container.
