@@ -85,7 +85,7 @@ from typing import (
 )
 from urllib.parse import parse_qsl, unquote
 
-VERSION = "1.6.20"
+VERSION = "1.6.21"
 CONFIG_PATH = "/etc/lxc_autoscale_ml/lxc_autoscale_api.yaml"
 SAMPLE_KEY = "your-secret-api-key"
 
@@ -598,15 +598,20 @@ def clone(
     Without `start`, it is started unless its static address is in use. `ip` and `gateway` change
     only net0: a static `ip` without `gateway` keeps the source's gateway, and the source's static
     address of the other IP version is removed, with a warning. `full` copies a template's disks
-    instead of linking them. If a failed clone may remain, the error has its id in `data.vm_id`.
+    instead of linking them. If a failed clone may remain, the error has its id in `data.vm_id`,
+    and `details` names any static address that it still has from its source.
 
     An address is in use if its owner is running or only briefly down. An owner counts as briefly
     down while it is locked for a backup, migration or rollback, while HA wants it started, and
     while this daemon has an unfinished start, reboot or rollback for it. It counts as running if
     its node cannot be reached or is hidden by `proxmox.cluster: off`. The source's addresses are
     also in use if it ran when this clone began. Apart from that, the daemon does not notice
-    somebody else's reboot, or a start at boot that is yet to come. The address of the clone's
-    gateway counts as in use, unless the source has that address too.
+    somebody else's reboot, or a start at boot that is yet to come.
+
+    The address of the clone's gateway is also in use. But if the source is its own gateway, that
+    holds only for the gateways that the source uses too. Any other gateway of the source, and a
+    node's address in `/resource/cluster/status`, only cause a warning. None of this applies to an
+    address that the source has too.
 
     While HA is about to start, stop or move the source, a clone gets 409, because its lock would
     drive the source into the HA state `error`. A source in `freeze` or `error` can be cloned. A
@@ -842,10 +847,7 @@ def find_failed_write(old_log: list[str], new_log: list[str]) -> tuple[str, bool
 
 
 def may_be_corrupt(clone_id: int, cause: str, suspects: list[Storage], evidence: str) -> ApiError:
-    advice = (
-        f"Delete the clone {clone_id}; with onboot, it would start with its source's address at the"
-        " next boot."
-    )
+    advice = f"Delete the clone {clone_id}; with onboot, it would start at the next boot."
     if names := " or ".join(f"'{storage.name}'" for storage in suspects):
         advice += (
             f" If space has run out, make room on storage {names}. Running containers there may"
@@ -1028,12 +1030,19 @@ def fetch_conflict(
     for vm_id in sorted(owners - active.keys()):
         names.append(f"VM {vm_id}" if active else f"the stopped VM {vm_id}")
     more = f" and {len(names) - 3} more" if len(names) > 3 else ""
-    whom = ", ".join(names[:3]) + more
-    # A source that has its own gateway's address is set up that way on purpose.
-    if gateways := (claims.keys() & own.gateways()) - source.static_addresses():
-        shared |= gateways
-        whom = f"its gateway and with {whom}" if whom else "its gateway"
-    text = f"{', '.join(sorted(map(str, shared)))} with {whom}"
+    whom = [", ".join(names[:3]) + more] if names else []
+    new = claims.keys() - source.static_addresses()  # the source has its addresses on purpose
+    gateways = new & own.gateways()
+    if source.gateways() & source.static_addresses():  # its clone may be its own gateway too
+        gateways &= source.gateways()
+    hosts = {"its gateway": gateways, "its source's gateway": (new & source.gateways()) - gateways}
+    for node in show_cluster().data["nodes"]:
+        with suppress(ValueError):  # the node's address is unknown
+            hosts[f"node '{node['name']}'"] = new & {parse_ip(node["address"] or "")}
+    shared.update(*hosts.values())
+    whom = [name for name, addresses in hosts.items() if addresses] + whom
+    text = f"{', '.join(sorted(map(str, shared)))} with {' and with '.join(whom)}"
+    # The other hosts prevent no start: the clone may be on an isolated bridge, or be the router.
     return (text if shared else ""), bool(active or gateways)
 
 
@@ -1477,10 +1486,15 @@ class Change:
 
         body = error.body(outcome)
         facts = [*map(str, self.steps), *map(str, now.values()), *dict.fromkeys(self.warnings)]
-        body["details"] = "\n".join(filter(None, [error.details, *facts, self.advice(now)]))
         for vm_id in self.before.keys() - {self.vm_id}:
             if self.may_have_cloned() and (not now or now[vm_id].text):
                 body["data"] = Cloned(vm_id=vm_id, started=bool(now and now[vm_id].runs))
+                ct = now.get(vm_id, self.ct)  # an unreadable clone may still be like its source
+                if kept := sorted(map(str, ct.static_addresses() & self.ct.static_addresses())):
+                    has = "still has" if now else "may still have"
+                    onboot = ", and the setting onboot" if ct.conf.flag("onboot") else ""
+                    facts.append(f"VM {vm_id} {has} its source's address {', '.join(kept)}{onboot}")
+        body["details"] = "\n".join(filter(None, [error.details, *facts, self.advice(now)]))
         # Other statuses promise that nothing was done, and 503 would make clients retry.
         return Result(error.status if error.status in (409, 504) else 500, body)
 

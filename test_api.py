@@ -1958,6 +1958,76 @@ def test_a_container_with_the_gateways_address_is_named(api, running, owner):
     assert_success(response, CLONED, warned([warning], STOPPED_CLONE))
 
 
+@table(
+    "ip, gateway, whom",
+    {
+        "ip and gateway are swapped": ("192.0.2.1", "192.0.2.30", "its source's gateway"),
+        "this node": ("192.0.2.11", None, "node 'pve1'"),
+        "a node after one without an address": ("192.0.2.14", None, "node 'pve4'"),
+        "it only begins like a node's": ("192.0.2.110", None, None),
+    },
+)
+@table("starts, data", {"default": (None, STARTED_CLONE), "false": (False, STOPPED_CLONE)})
+def test_the_address_of_a_node_or_the_sources_gateway_is_only_a_warning(
+    cluster, ip, gateway, whom, starts, data
+):
+    cluster.host.add(104, **STATIC)
+    response = change(cluster, "clone", ip=f"{ip}/24", gateway=gateway, start=starts)
+    warnings = [Mentions(f"shares {ip} with {whom};")] if whom else []
+    assert_success(response, CLONED, warned(warnings, data))
+    assert cluster.host.is_running(105) == data["started"]
+
+
+def test_the_address_of_a_single_host_is_a_warning(start_with_mounts):
+    api = start_with_mounts({"/etc/hosts": "2001:DB8:0::3 proxmox\n"})
+    api.host.add(104)
+    response = change(api, "clone", ip="2001:db8::3/64", gateway="fe80::1", start=False)
+    warning = Mentions("shares 2001:db8::3 with node 'proxmox';")
+    assert_success(response, CLONED, warned([warning], STOPPED_CLONE))
+
+
+def test_a_nodes_address_that_the_source_has_too_is_no_warning(cluster):
+    cluster.host.add(104, template=1, net0=static_net("192.0.2.12"))
+    assert_success(change(cluster, "clone"), CLONED, STARTED_CLONE)
+
+
+@table("address, starts", {"new": ("192.0.2.51", True), "the source's router": ("10.0.0.1", False)})
+def test_a_clone_may_be_its_own_gateway_if_its_source_is(api, address, starts):
+    api.host.add(104, running=True, net0=static_net("192.0.2.1"), net1="name=eth1,gw=10.0.0.1")
+    response = change(api, "clone", ip=f"{address}/24", gateway=address)
+    warning = Mentions("not started", f"{address} with its gateway;")
+    assert_success(response, CLONED, STARTED_CLONE if starts else warned([warning], STOPPED_CLONE))
+
+
+@table(
+    "failing, settings, kept",
+    {
+        "before the new address": ("set", {}, ["192.0.2.21"]),
+        "with onboot": ("set", {"onboot": 1}, ["192.0.2.21, and the setting onboot"]),
+        "after the new address": ("start", {"onboot": 1}, []),
+        "another interface": ("start", {"net1": "name=eth1,ip6=fd00::5/64"}, ["fd00::5"]),
+    },
+)
+def test_a_failed_clone_names_the_addresses_of_its_source(api, failing, settings, kept):
+    api.host.add(104, net0=static_net("192.0.2.21"), **settings)
+    api.host.inject(failing, 105, stderr="it failed\n")
+    response = change(api, "clone", ip="192.0.2.22/24")
+    assert_error(response, 500, "incomplete", details=TEXT, data=STOPPED_CLONE)
+    details = response.body["details"]
+    assert re.findall("VM 105 still has its source's address (.*)", details) == kept
+
+
+def test_a_failed_clone_that_cannot_be_read_may_have_its_sources_address(start):
+    api = start(nodes=NODES, constants={"OUTAGE_SECONDS": 0})
+    api.host.add(104, node="pve2", net0=static_net("192.0.2.21"))
+    with api.host.hold("clone", 104):
+        request = api.background(change, api, "clone", ip="192.0.2.22/24")
+        api.host.wait_until_held("clone", 104)
+        api.host.set_members(offline=["pve2"])
+    details = Mentions("VM 105 may still have its source's address 192.0.2.21")
+    assert_error(request.result(), 500, "incomplete", details=details, data=STOPPED_CLONE)
+
+
 def test_an_address_of_an_interface_above_9_is_in_use(api):
     api.host.add(104)
     api.host.add(106, running=True, net10=static_net("192.0.2.21"))
