@@ -610,8 +610,8 @@ def clone(
 
     The address of the clone's gateway is also in use. But if the source is its own gateway, that
     holds only for the gateways that the source uses too. Any other gateway of the source, and a
-    node's address in `/resource/cluster/status`, only cause a warning. None of this applies to an
-    address that the source has too.
+    node's address in `/resource/cluster/status`, only cause a warning. These rules for gateways and
+    nodes skip an address that the source has too.
 
     While HA is about to start, stop or move the source, a clone gets 409, because its lock would
     drive the source into the HA state `error`. A source in `freeze` or `error` can be cloned. A
@@ -999,7 +999,7 @@ def start_clone(change: Change, vm_id: int, force: bool) -> bool:
             change.warn(f"{cause}; {address_advice(ct)}")
             return False
         if shared:
-            change.warn(f"VM {vm_id} shares {shared}; give each container an address of its own")
+            change.warn(f"VM {vm_id} shares {shared}; give the clone an address of its own")
         set_power(change, START, vm_id)
         return True
     finally:
@@ -1076,10 +1076,11 @@ def delete_clone(change: Change, vm_id: int) -> None:
     the container's id but is not in its configuration also stays. On btrfs, freeing the space takes
     5 to 40 s or more.
 
-    For a deletion or a rollback, equal volume names on two nodes count as one shared volume, unless
-    `pvesm list` shows the volume on both, neither container is migrating, and the storage is
-    LVM-thin, ZFS, btrfs or `local` without the mark `shared`. If a storage plugin's names show no
-    owner, the container that you delete counts as the owner.
+    A deletion or rollback gets 403 if it endangers a restricted container's shared volume. Equal
+    names on two nodes are separate volumes only on LVM-thin, ZFS, btrfs and `local`, and only if
+    the storage is not marked `shared`, neither container is migrating, and `pvesm list` shows the
+    volume on both nodes. So the daemon must manage and reach both. If a storage plugin's names show
+    no owner, the container that you delete counts as the owner.
 
     Repeat a deletion that was cut off; it usually leaves no lock. Before pve-container 6.1.11, that
     fails on btrfs with `Could not statfs` if a volume is already gone. Create each missing volume
@@ -1777,8 +1778,9 @@ def has_separate_volume(
     """A migration takes the owner's volume along, and leaves a borrower only the volume's name."""
     if other.node.name == ct.node.name or not is_separate_on_each_node(volume.storage):
         return False
-    if "migrate" in (other.conf.lock, ct.conf.lock):  # near its end, both nodes list the volume
-        raise ApiError(409, "one of the two containers is locked (migrate)")
+    for each in other, ct:
+        if each.conf.lock == "migrate":  # near a migration's end, both nodes list the volume
+            each.refuse_if_locked()
     if other.node.name not in [node.name for node in cluster().managed_nodes()]:
         raise ApiError(409, f"this daemon does not manage node '{other.node.name}'")
     listings = (fetch(node, volume.storage, volume.owner) for node in (other.node, ct.node))
