@@ -30,7 +30,8 @@ authentication:
   # enter [Service] and LoadCredential=api_key:/some/file, and restart. Also restart whenever you
   # change that file: after a reload, the old key may still work.
   api_key: "your-secret-api-key"
-  # Additional API keys, for example during a key rotation.
+  # Additional API keys, for example during a key rotation. Like api_key, they override a key
+  # from LoadCredential=.
   api_keys: []
   # API keys that cannot change anything, for example for dashboards.
   read_only_keys: []
@@ -45,8 +46,8 @@ pool_keys:
 
 rate_limiting:
   # Whether requests are rate limited. Requests over 127.0.0.1 and ::1 never are, nor is an open
-  # /metrics. A /metrics that needs a key has the same limit, but a count of its own. A request
-  # with a wrong or missing key goes into both counts, so that keys cannot be guessed quickly.
+  # /metrics. Scrapes with a valid key are counted apart from other requests. A scrape with a wrong
+  # or missing key also counts as an ordinary request, so that keys cannot be guessed quickly.
   enabled: true
   # Number of requests that one IPv4 address or IPv6 /64 may send within time_window_seconds.
   max_requests_per_minute: 120

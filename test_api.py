@@ -11708,6 +11708,14 @@ def test_the_demos_pool_key_reaches_only_its_pool(demo):
 
 
 @needs("curl")
+def test_the_demos_requests_leave_the_sizes_that_the_manual_expects(demo):
+    for path in "/scale/ram", "/scale/storage/increase":
+        assert demo.run_example(path)["status"] == "success"
+    status = demo.run_example("/resource/vm/status")["data"]
+    assert (status["vm_id"], status["memory"], status["disk"]) == (104, 2048, 8)
+
+
+@needs("curl")
 def test_the_demos_containers_are_busy(demo):
     names = ["cpu_usage", "memory_used", "disk_used", "network_in", "disk_read", "uptime"]
     before = demo.run_example("/resource/vm/status")["data"]
@@ -11739,9 +11747,10 @@ def normalize_output(text):
         return re.sub(r"\b[0-9a-f]{8,}|\d+", "0", text.strip())
 
 
-def definitions(name):
-    """Return the lines with which a page defines URL and api."""
-    (block,) = [block for block in code_blocks(read_page(name)) if block.startswith("URL=")]
+def definitions():
+    """Return the lines with which the README defines URL and api."""
+    blocks = code_blocks((HERE / "README.md").read_text())
+    (block,) = [block for block in blocks if block.startswith("URL=")]
     return block
 
 
@@ -11750,7 +11759,7 @@ def printed_examples(page):
     for block in code_blocks(page.read_text(), "console"):
         for example in re.split(r"(?m)^\$ ", block)[1:]:
             command, output = re.fullmatch(r"(?s)((?:[^\n]*\\\n)*[^\n]*\n)(.*)", example).groups()
-            yield (definitions(page.stem) if "$URL" in command else "") + command, output
+            yield (definitions() if "$URL" in command else "") + command, output
 
 
 @needs("curl")
@@ -11778,7 +11787,7 @@ def run_in_shell(api, directory, script, **variables):
 def run_manual_retry(api, directory, options="", change_id="scale-out-17"):
     """Run the manual's command for a safe retry, and return what it prints."""
     _, command = recipe("errors", "Safe retries in a script")
-    script = f"{definitions('errors')}{command.strip()} {options}"
+    script = f"{definitions()}{command.strip()} {options}"
     return run_in_shell(api, directory, script, CHANGE_ID=change_id).stdout
 
 
@@ -11791,7 +11800,7 @@ def test_the_manuals_retry_gets_one_true_reply_after_a_crash(start, tmp_path):
         old.host.wait_until_held("clone", 104)
         restart(start, old, signal.SIGKILL)
     assert client.result() == "500"
-    assert json.loads((tmp_path / "reply.json").read_text())["outcome"] == "unknown"
+    assert json.loads((tmp_path / "lxc-reply.json").read_text())["outcome"] == "unknown"
     assert old.host.changes() == ["pct clone 104 100 --hostname web-03"]
 
 
@@ -11805,8 +11814,8 @@ def test_the_manuals_retry_can_be_run_again_after_it_has_printed_000(start, tmp_
     old.stop()
     assert run_manual_retry(old, tmp_path / "down", "--retry-max-time 1") == "000"
     assert run_manual_retry(start(host=old.host), tmp_path / "again") == "200"
-    assert json.loads((tmp_path / "again/reply.json").read_text())["data"]["vm_id"] == 100
-    assert old.host.changes() == ["pct clone 104 100 --hostname web-03", "pct start 100"]
+    assert json.loads((tmp_path / "again/lxc-reply.json").read_text())["data"]["vm_id"] == 100
+    assert old.host.changes() == ["pct clone 104 100 --hostname web-03"]
 
 
 @needs("curl")
@@ -11824,7 +11833,7 @@ def run_manual_script(
     (loop,) = [block for block in loops if f"$URL{path}" in block]
     (pruning,) = recipe("snapshots", "Delete old snapshots")
     count = f"sleep() {{ round=$((round + 1)); {each_round}; [ $round -le {rounds} ]; }}\n"
-    result = run_in_shell(api, directory, count + definitions("scaling") + loop + pruning, KEY=key)
+    result = run_in_shell(api, directory, count + definitions() + loop + pruning, KEY=key)
     assert (result.returncode, result.stderr.splitlines()) == (0, list(errors))
     return result.stdout
 
@@ -11972,32 +11981,72 @@ def test_the_manuals_loops_scale_only_without_a_lock(api, tmp_path, path, lock, 
 @needs("curl", "jq")
 def test_the_manuals_pruning_keeps_the_newest_three_and_other_snapshots(api, tmp_path):
     api.host.add(104)
-    names = ["by_hand", "auto_e", "auto_d", "auto_c", "auto_b", "auto_a"]
-    for second, name in enumerate(names, 1):
+    foreign = ["by_hand", "auto_1", "auto_2", "auto_3", "auto_4"]
+    own = ["myjob_e", "myjob_d", "myjob_c", "myjob_b", "myjob_a"]
+    for second, name in enumerate(foreign + own, 1):
         api.host.append_to_config(104, "", f"[{name}]", f"snaptime: {second}")
     run_manual_script(api, tmp_path, rounds=0)
-    assert api.host.snapshots(104) == ["by_hand", "auto_c", "auto_b", "auto_a"]
+    assert api.host.snapshots(104) == foreign + own[2:]
 
 
-@needs("curl")
-def test_the_manuals_snapshot_can_be_rolled_back(api, tmp_path):
-    api.host.add(104)
+def test_no_example_names_its_container_twice():
+    blocks = [block for page in PAGES for block in code_blocks(page.read_text())]
+    assert [block for block in blocks if block.count("104") > 1] == []
+
+
+@needs("curl", "jq")
+@pytest.mark.parametrize("fails", [False, True])
+def test_the_manual_rolls_back_only_to_its_new_snapshot(api, tmp_path, fails):
+    api.host.add(104, snapshots=["myjob_1"])
+    if fails:
+        api.host.inject("snapshot", 104, stderr="snapshot feature is not available\n")
     steps = recipe("snapshots", "Take a snapshot") + recipe("snapshots", "Roll back")
-    run_in_shell(api, tmp_path, definitions("snapshots") + "".join(steps))
-    assert api.host.changes() == ["pct snapshot 104 auto_1", "pct rollback 104 auto_1"]
+    run_in_shell(api, tmp_path, definitions() + "".join(steps))
+    snapshot, *rest = api.host.changes()
+    assert snapshot == Matches(r"pct snapshot 104 myjob_\d{10}")
+    assert rest == ([] if fails else [snapshot.replace("snapshot", "rollback")])
 
 
-@needs("curl", "openssl")
+@needs("curl", "jq", "openssl")
 def test_the_manuals_clone_is_made_once_and_started_with_its_own_address(api, tmp_path):
     api.host.add(104, **STATIC)
     key, clone, power_on = recipe("clones", "Clone a running container with a static address")
-    script = "sleep() { :; }\n" + definitions("clones") + key + clone + clone + power_on
+    script = "sleep() { :; }\n" + definitions() + key + clone + clone + power_on
     first, again, started = map(json.loads, run_in_shell(api, tmp_path, script).stdout.splitlines())
     assert first["data"] == {"vm_id": 120, "started": False}
     assert again == first
     assert started == {"status": "success", "message": "Started VM 120"}
     assert api.host.config(120)["net0"] == Mentions("ip=192.0.2.20/24", "gw=192.0.2.1")
     assert api.host.is_running(120)
+
+
+@needs("curl", "jq", "openssl")
+@table("vm_ids", {"the id is taken": [104, 120], "the error has the clone's id": [104]})
+def test_the_manual_starts_nothing_after_a_failed_clone(api, tmp_path, vm_ids):
+    api.host.add_many(vm_ids)
+    api.host.inject("set", 120, stderr="unable to write the configuration\n")
+    steps = recipe("clones", "Clone a running container with a static address")
+    result = run_in_shell(api, tmp_path, "sleep() { :; }\n" + definitions() + "".join(steps))
+    assert result.stderr == Mentions("step 2 failed")
+    assert (api.host.exists(120), api.host.is_running(120)) == (True, False)
+
+
+@needs("curl", "jq")
+@pytest.mark.parametrize("query", ["?tag=", "?tga="])
+def test_the_manual_acts_only_on_containers_with_the_tag(api, tmp_path, query):
+    for vm_id, tags in (104, "web"), (105, "webmail"), (106, None), (107, "db;web"):
+        api.host.add(vm_id, tags=tags)
+    (script,) = recipe("status", "Containers with a tag")
+    result = run_in_shell(api, tmp_path, definitions() + script.replace("?tag=", query))
+    assert (re.findall(r"for VM (\d+)", result.stdout), result.stderr) == (["104", "107"], "")
+
+
+@needs("openssl")
+@table("exit_status, key", {"new": (0, Matches("[0-9a-f]{64}\n")), "it exists": (255, "")})
+def test_the_manual_makes_a_key_only_for_a_new_pool(api, tmp_path, exit_status, key):
+    write_script(tmp_path / "pveum", f'#!/bin/sh\n[ "$2" != add ] || exit {exit_status}\n')
+    (script,) = recipe("security", "Keys for one resource pool")
+    assert run_in_shell(api, tmp_path, script).stdout == key
 
 
 @needs("curl", "jq")
@@ -12007,7 +12056,7 @@ def test_the_manual_finds_a_request_that_has_timed_out(start, tmp_path):
     (listing,) = recipe("errors", "My request timed out")
 
     def find():
-        (row,) = json.loads(run_in_shell(api, tmp_path, definitions("errors") + listing).stdout)
+        (row,) = json.loads(run_in_shell(api, tmp_path, definitions() + listing).stdout)
         return row["endpoint"], row["parameters"], row["state"]
 
     with api.host.hold("set", 104):
@@ -12019,7 +12068,7 @@ def test_the_manual_finds_a_request_that_has_timed_out(start, tmp_path):
 @needs("curl", "jq")
 def test_the_manual_grows_the_demos_mount_point_exactly_once(demo):
     def shell(step):
-        script = (definitions("scaling") + step).replace("127.0.0.1:5001", demo.address)
+        script = (definitions() + step).replace("127.0.0.1:5001", demo.address)
         return json.loads(demo.shell(script))
 
     read, grow = recipe("scaling", "Grow a mount point exactly once")
@@ -12074,7 +12123,8 @@ def test_the_manuals_prometheus_setup_is_valid(check_config, certificate, tmp_pa
     (tmp_path / "api-key.txt").write_text(f"{READ_KEY}\n")
     shutil.copy(certificate.pem, tmp_path / "pve-root-ca.pem")
     shutil.copy(HERE / "docs/lxc-alerts.yml", tmp_path)
-    (tmp_path / "prometheus.yml").write_text(settings.replace("/etc/prometheus", str(tmp_path)))
+    settings = settings.replace("/etc/prometheus/lxc_autoscale_api", str(tmp_path))
+    (tmp_path / "prometheus.yml").write_text(settings)
     result = run(["promtool", "check", "config", tmp_path / "prometheus.yml"])
     assert (result.returncode, result.stdout) == (0, Mentions("13 rules found"))
 
@@ -12082,7 +12132,7 @@ def test_the_manuals_prometheus_setup_is_valid(check_config, certificate, tmp_pa
 @needs("curl", "jq")
 def test_the_manual_prints_the_notes_on_rarer_cases(api, tmp_path):
     (command,) = recipe("troubleshooting", "Notes on rarer cases")
-    printed = run_in_shell(api, tmp_path, definitions("errors") + command).stdout
+    printed = run_in_shell(api, tmp_path, definitions() + command).stdout
     assert printed == Mentions("pool key", "== /clone/delete", "pvesm free")
 
 

@@ -35,8 +35,8 @@ curl -sS -H "X-API-Key: $KEY" {url}/resource/vm/list
 curl -sS -H "X-API-Key: $KEY" "{url}/resource/vm/status?vm_id=104"
 curl -sS -H "X-API-Key: $KEY" "{url}/resource/vm/config?vm_id=104"
 {post} '{{"vm_id": 104, "cores": 1}}' {url}/scale/cores
-{post} '{{"vm_id": 104, "memory": 4096}}' {url}/scale/ram
-{post} '{{"vm_id": 104, "disk_size": 5}}' {url}/scale/storage/increase
+{post} '{{"vm_id": 106, "memory": 4096}}' {url}/scale/ram
+{post} '{{"vm_id": 106, "disk_size": 5}}' {url}/scale/storage/increase
 {post} '{{"vm_id": 104, "snapshot_name": "backup_20241224"}}' {url}/snapshot/create
 curl -sS -H "X-API-Key: $KEY" "{url}/snapshot/list?vm_id=104"
 {post} '{{"vm_id": 104, "snapshot_name": "backup_20241224"}}' {url}/snapshot/rollback
