@@ -1030,20 +1030,30 @@ def fetch_conflict(
     for vm_id in sorted(owners - active.keys()):
         names.append(f"VM {vm_id}" if active else f"the stopped VM {vm_id}")
     more = f" and {len(names) - 3} more" if len(names) > 3 else ""
-    whom = [", ".join(names[:3]) + more] if names else []
-    new = claims.keys() - source.static_addresses()  # the source has its addresses on purpose
+    hosts, takes_gateway = conflicting_hosts(own, source)
+    shared.update(*hosts.values())
+    parties = list(hosts)
+    if names:
+        parties.append(", ".join(names[:3]) + more)
+    text = f"{', '.join(sorted(map(str, shared)))} with {' and with '.join(parties)}"
+    return (text if shared else ""), bool(active) or takes_gateway
+
+
+def conflicting_hosts(own: Container, source: Container) -> tuple[dict[str, set[IPAddress]], bool]:
+    """Return the gateways and nodes whose addresses a clone has, and whether its gateway is one.
+
+    Only its own gateway prevents a start: a clone may be on an isolated bridge, or be the router.
+    """
+    new = own.static_addresses() - source.static_addresses()  # the source's are deliberate
     gateways = new & own.gateways()
-    if source.gateways() & source.static_addresses():  # its clone may be its own gateway too
+    source_is_own_gateway = bool(source.gateways() & source.static_addresses())
+    if source_is_own_gateway:  # the clone may be its own gateway too, but not the source's
         gateways &= source.gateways()
     hosts = {"its gateway": gateways, "its source's gateway": (new & source.gateways()) - gateways}
     for node in show_cluster().data["nodes"]:
         with suppress(ValueError):  # the node's address is unknown
             hosts[f"node '{node['name']}'"] = new & {parse_ip(node["address"] or "")}
-    shared.update(*hosts.values())
-    whom = [name for name, addresses in hosts.items() if addresses] + whom
-    text = f"{', '.join(sorted(map(str, shared)))} with {' and with '.join(whom)}"
-    # The other hosts prevent no start: the clone may be on an isolated bridge, or be the router.
-    return (text if shared else ""), bool(active or gateways)
+    return {name: addresses for name, addresses in hosts.items() if addresses}, bool(gateways)
 
 
 def fetch_activity(ct: Container, source: Container) -> str:
@@ -1764,7 +1774,7 @@ def check_shared_volumes(at_risk: set[VolumeID], ct: Container, operation: Opera
             confine(operation.key, operation.route, {"vm_id": other.vm_id})
         except ApiError as refusal:
             try:
-                if has_separate_volume(other, ct, parse_volume(name), fetch_once):
+                if fetch_is_separate(parse_volume(name), ct, other, fetch_once):
                     continue
                 harm = f"VM {other.vm_id} would lose data on the shared volume {name}"
             except ApiError as error:
@@ -1772,19 +1782,23 @@ def check_shared_volumes(at_risk: set[VolumeID], ct: Container, operation: Opera
             raise ApiError(refusal.status, f"{refusal.message}; {harm}") from None
 
 
-def has_separate_volume(
-    other: Container, ct: Container, volume: VolumeID, fetch: Callable[..., set[VolumeID]]
+def fetch_is_separate(
+    volume: VolumeID, ct: Container, other: Container, fetch: Callable[..., set[VolumeID]]
 ) -> bool:
-    """A migration takes the owner's volume along, and leaves a borrower only the volume's name."""
-    if other.node.name == ct.node.name or not is_separate_on_each_node(volume.storage):
+    """Return whether each container has its own volume of this name; raise if that is unknown.
+
+    A migration takes the owner's volume along, and leaves a borrower only the volume's name.
+    """
+    if other.node.name == ct.node.name or not is_local_storage(volume.storage):
         return False
     for each in other, ct:
         if each.conf.lock == "migrate":  # near a migration's end, both nodes list the volume
             each.refuse_if_locked()
     if other.node.name not in [node.name for node in cluster().managed_nodes()]:
         raise ApiError(409, f"this daemon does not manage node '{other.node.name}'")
-    listings = (fetch(node, volume.storage, volume.owner) for node in (other.node, ct.node))
-    return volume.owner is not None and all(volume in listing for listing in listings)
+    if volume.owner is None:  # --vmid needs an owner
+        return False
+    return all(volume in fetch(each.node, volume.storage, volume.owner) for each in (other, ct))
 
 
 def find_clone_macs(result: Result) -> set[str] | None:
@@ -4034,7 +4048,7 @@ def storages() -> dict[str, Storage]:
     return {name: Storage(name, kind, options) for (kind, name), options in sections.items()}
 
 
-def is_separate_on_each_node(name: str) -> bool:
+def is_local_storage(name: str) -> bool:
     """Go by a storage's type too, because people forget to mark a network share or SAN shared."""
     storage = storages().get(name)
     if not storage or BOOLEANS.get(storage.options.get("shared", "no").lower(), True):

@@ -712,12 +712,12 @@ def end_with(fault):
 def pvesm(arguments):
     """List a guest's volumes on a storage of this node; see `Host.add_volume`."""
     log_call()
-    if len(arguments) != 4 or arguments[::2] != ["list", "--vmid"]:
+    if len(arguments) != 4 or arguments[0] != "list" or arguments[2] != "--vmid":
         raise CommandError(f"not simulated: pvesm {' '.join(arguments)}", 255)
     wait_while_held("pvesm", this_node())
     if fault := injected_fault("pvesm", this_node()):
         return end_with(fault)
-    storage, vm_id = arguments[1::2]
+    _, storage, _, vm_id = arguments
     print(f"{'Volid':32} Format  Type            Size VMID")
     for volume, owner in read_record(f"{ROOT}/state/volumes.{this_node()}").items():
         if volume.startswith(f"{storage}:") and str(owner) == vm_id:
