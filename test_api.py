@@ -11801,7 +11801,7 @@ def test_the_manuals_retry_gets_one_true_reply_after_a_crash(start, tmp_path):
         restart(start, old, signal.SIGKILL)
     assert client.result() == "500"
     assert json.loads((tmp_path / "lxc-reply.json").read_text())["outcome"] == "unknown"
-    assert old.host.changes() == ["pct clone 104 100 --hostname web-03"]
+    assert old.host.changes() == ["pct clone 104 9103 --hostname web-03"]
 
 
 @needs("curl")
@@ -11814,8 +11814,8 @@ def test_the_manuals_retry_can_be_run_again_after_it_has_printed_000(start, tmp_
     old.stop()
     assert run_manual_retry(old, tmp_path / "down", "--retry-max-time 1") == "000"
     assert run_manual_retry(start(host=old.host), tmp_path / "again") == "200"
-    assert json.loads((tmp_path / "again/lxc-reply.json").read_text())["data"]["vm_id"] == 100
-    assert old.host.changes() == ["pct clone 104 100 --hostname web-03"]
+    assert json.loads((tmp_path / "again/lxc-reply.json").read_text())["data"]["vm_id"] == 9103
+    assert old.host.changes() == ["pct clone 104 9103 --hostname web-03"]
 
 
 @needs("curl")
@@ -12013,22 +12013,22 @@ def test_the_manuals_clone_is_made_once_and_started_with_its_own_address(api, tm
     key, clone, power_on = recipe("clones", "Clone a running container with a static address")
     script = "sleep() { :; }\n" + definitions() + key + clone + clone + power_on
     first, again, started = map(json.loads, run_in_shell(api, tmp_path, script).stdout.splitlines())
-    assert first["data"] == {"vm_id": 120, "started": False}
+    assert first["data"] == {"vm_id": 9120, "started": False}
     assert again == first
-    assert started == {"status": "success", "message": "Started VM 120"}
-    assert api.host.config(120)["net0"] == Mentions("ip=192.0.2.20/24", "gw=192.0.2.1")
-    assert api.host.is_running(120)
+    assert started == {"status": "success", "message": "Started VM 9120"}
+    assert api.host.config(9120)["net0"] == Mentions("ip=192.0.2.20/24", "gw=192.0.2.1")
+    assert api.host.is_running(9120)
 
 
 @needs("curl", "jq", "openssl")
-@table("vm_ids", {"the id is taken": [104, 120], "the error has the clone's id": [104]})
+@table("vm_ids", {"the id is taken": [104, 9120], "the error has the clone's id": [104]})
 def test_the_manual_starts_nothing_after_a_failed_clone(api, tmp_path, vm_ids):
     api.host.add_many(vm_ids)
-    api.host.inject("set", 120, stderr="unable to write the configuration\n")
+    api.host.inject("set", 9120, stderr="unable to write the configuration\n")
     steps = recipe("clones", "Clone a running container with a static address")
     result = run_in_shell(api, tmp_path, "sleep() { :; }\n" + definitions() + "".join(steps))
     assert result.stderr == Mentions("step 2 failed")
-    assert (api.host.exists(120), api.host.is_running(120)) == (True, False)
+    assert (api.host.exists(9120), api.host.is_running(9120)) == (True, False)
 
 
 @needs("curl", "jq")
