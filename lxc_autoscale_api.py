@@ -608,10 +608,10 @@ def clone(
     also in use if it ran when this clone began. Apart from that, the daemon does not notice
     somebody else's reboot, or a start at boot that is yet to come.
 
-    The address of the clone's gateway is also in use. But if the source is its own gateway, that
-    holds only for the gateways that the source uses too. Any other gateway of the source, and a
-    node's address in `/resource/cluster/status`, only cause a warning. These rules for gateways and
-    nodes skip an address that the source has too.
+    The address of the clone's gateway is also in use. As an exception, a clone may be its own
+    gateway if its source is too, provided that the source does not use that address as a gateway.
+    The address of another gateway of the source, or of a node in `/resource/cluster/status`, only
+    causes a warning. These rules for gateways and nodes skip an address that the source has too.
 
     While HA is about to start, stop or move the source, a clone gets 409, because its lock would
     drive the source into the HA state `error`. A source in `freeze` or `error` can be cloned. A
