@@ -85,7 +85,7 @@ from typing import (
 )
 from urllib.parse import parse_qsl, unquote
 
-VERSION = "1.6.21"
+VERSION = "1.6.22"
 CONFIG_PATH = "/etc/lxc_autoscale_ml/lxc_autoscale_api.yaml"
 SAMPLE_KEY = "your-secret-api-key"
 
@@ -2290,7 +2290,7 @@ def wait_for_other_process(operation: Operation) -> Result:
     body = ApiError(500, "The daemon ended during the change; inspect the container").body(UNKNOWN)
     if operation.clone_id:
         body["data"] = Cloned(vm_id=operation.clone_id, started=False)
-        body["error"] += f"; {stray_volumes(operation.clone_id)}"
+        body["error"] += f"; {stray_volumes(operation.clone_id)}, and may have its source's address"
     body["error"] += f"; {may_stay_locked(operation.vm_id)}"
     return Result(500, body)
 
@@ -3196,9 +3196,10 @@ def show_cluster() -> Success[ClusterStatus]:
         for node in sorted(state.nodes)
     ]
     if state.name is None and state.is_quorate:  # a single host has its address in /etc/hosts
-        line = rf"(?m)^\s*([\w.:]+)\s(?:[^#\n]*\s)?{re.escape(nodes[0]['name'])}(?!\S)"
-        found = re.search(line, read_text("/etc/hosts") or "")
-        nodes[0]["address"] = found[1] if found else None
+        line = rf"(?mi)^\s*([\w.:]+)\s(?:[^#\n]*\s)?{re.escape(nodes[0]['name'])}(?!\S)"
+        found = re.findall(line, read_text("/etc/hosts") or "")
+        not_loopback = [ip for ip in found if not ip.startswith("127.") and ip != "::1"]
+        nodes[0]["address"] = (not_loopback or found)[0] if found else None
     row = ClusterStatus(cluster=state.name, quorate=state.is_quorate, nodes=nodes)
     return Success("Retrieved cluster status", row)
 
@@ -6072,7 +6073,7 @@ class ConfigError(Exception):
     """The configuration is invalid. The message has one line for each error."""
 
 
-SMALLEST_CONFIG = """Create it, or name another file with --config. This is enough:
+SMALLEST_CONFIG = """Create it with mode 600, or name another file with --config. This is enough:
 
 server:
   host: 127.0.0.1  # for any other address, also set tls_certificate and tls_key to enable TLS

@@ -1986,6 +1986,26 @@ def test_the_address_of_a_single_host_is_a_warning(start_with_mounts):
     assert_success(response, CLONED, warned([warning], STOPPED_CLONE))
 
 
+@table(
+    "hosts, address",
+    {
+        "below loopback": ("127.0.1.1 proxmox\n::1 proxmox\n192.0.2.9 proxmox\n", "192.0.2.9"),
+        "upper case": ("192.0.2.9 Proxmox.lan PROXMOX\n", "192.0.2.9"),
+        "the first of two": ("192.0.2.8 proxmox\n192.0.2.9 proxmox\n", "192.0.2.8"),
+        "only loopback": ("127.0.1.1 proxmox\n::1 proxmox\n", "127.0.1.1"),
+        "no line": ("127.0.0.1 localhost\n", None),
+    },
+)
+def test_a_single_host_prefers_an_address_other_than_loopback(start_with_mounts, hosts, address):
+    """Proxmox does the same (lookup_node_ip in pmxcfs.c)."""
+    api = start_with_mounts({"/etc/hosts": hosts})
+    api.host.add(104)
+    assert get_data(api, "/resource/cluster/status")["nodes"][0]["address"] == address
+    response = change(api, "clone", ip="192.0.2.9/24", gateway="192.0.2.1", start=False)
+    warnings = [Mentions("shares 192.0.2.9 with node")] if address == "192.0.2.9" else []
+    assert_success(response, CLONED, warned(warnings, STOPPED_CLONE))
+
+
 def test_a_nodes_address_that_the_source_has_too_is_no_warning(cluster):
     cluster.host.add(104, template=1, net0=static_net("192.0.2.12"))
     assert_success(change(cluster, "clone"), CLONED, STARTED_CLONE)
@@ -7268,6 +7288,7 @@ def test_a_change_that_the_daemons_end_has_cut_off_may_have_left_a_lock(start, k
     before_the_lock = error.partition("locked")[0]
     assert before_the_lock == Mentions("inspect the container")
     assert (before_the_lock == STRAY_VOLUME) == (kind == "clone")
+    assert ("may have its source's address" in error) == (kind == "clone")
     assert "pct unlock" not in error
 
 
@@ -9300,7 +9321,7 @@ def test_the_daemon_does_not_start_without_a_configuration(cli, tmp_path, exists
 def test_a_missing_configuration_file_is_reported_with_one_that_works(cli, check_config, tmp_path):
     result = cli("--config", tmp_path / "none.yaml")
     reason, example = result.stderr.split("\n\n")
-    assert reason == Mentions(tmp_path / "none.yaml", "does not exist", "--config")
+    assert reason == Mentions(tmp_path / "none.yaml", "does not exist", "mode 600", "--config")
     assert example == Mentions("openssl rand", "TLS")
     assert module.load_yaml(example).values["server.host"] == "127.0.0.1"
     assert refused_lines(check_config(example)) == [4], "the placeholder is not a key"
