@@ -1,11 +1,11 @@
 #!/bin/sh
-# Install lxc_autoscale_api on a Proxmox VE host, upgrade it, or remove it. Run it as root:
+# Install lxc_autoscale_api on a Proxmox VE host, upgrade it, or remove it. Run it as root.
 #
-#   sh install.sh                install or upgrade, and start the service
-#   sh install.sh --tls          the same, and show how to enable TLS in an older configuration
-#   sh install.sh --uninstall    remove the service, but keep its configuration, records and logs
-#   sh install.sh --purge        remove the service, its configuration, API key, records and logs
-#   sh install.sh --help         print this help
+#   (no option)    install or upgrade, and start the service
+#   --tls          the same, and show how to enable TLS in an older configuration
+#   --uninstall    remove the service, but keep its configuration, records and logs
+#   --purge        remove the service, its configuration, API key, records and logs
+#   --help         print this help
 #
 # A new installation gets a random API key and uses this node's TLS certificate. An upgrade keeps
 # the configuration. If it is interrupted, or if the new version does not become healthy, the
@@ -17,7 +17,7 @@ set -eu
 umask 022
 
 NAME=lxc_autoscale_api
-SOURCE=$(dirname "$0")
+SOURCE=$(CDPATH='' cd -P "$(dirname "$0")" && pwd)
 DESTDIR=${DESTDIR:-}
 if [ -n "$DESTDIR" ]; then SYSTEMCTL=${SYSTEMCTL:-:}; else SYSTEMCTL=${SYSTEMCTL:-systemctl}; fi
 
@@ -27,7 +27,12 @@ SETTINGS=$DESTDIR/etc/lxc_autoscale_ml/$NAME.yaml
 LOGROTATE=$DESTDIR/etc/logrotate.d/$NAME
 PVE_DIR=${PVE_DIR:-/etc/pve}
 CERTIFICATE=$PVE_DIR/local/pve-ssl      # this node's own, .pem and .key
-RESTART="$NAME.py --check-config && systemctl restart $NAME"    # advice after an edit
+
+# Advice names the host and the quoted full path, because people follow it after ssh has ended.
+HOST=$(hostname)
+INSTALL="sh '$(printf %s "$SOURCE/${0##*/}" | sed "s/'/'\\\\''/g")'"
+USAGE="usage on $HOST: $INSTALL [--tls | --uninstall | --purge | --help]"
+RESTART="$NAME.py --check-config && systemctl restart $NAME"
 
 fail() { printf 'install.sh: %s\n' "$*" >&2; exit 1; }
 refuse() { fail "nothing was changed; $*"; }
@@ -48,6 +53,13 @@ start() {
         "$SYSTEMCTL" restart "$NAME.service"
 }
 
+remove_unit() {
+    "$SYSTEMCTL" disable --now --quiet "$NAME.service"
+    rm "$UNIT"
+    "$SYSTEMCTL" daemon-reload
+    "$SYSTEMCTL" reset-failed "$NAME.service" 2>/dev/null || true # a stop during a change fails
+}
+
 restore_previous_version() {
     trap '' HUP INT TERM
     [ -e "$UNIT.old" ] || return 0
@@ -59,32 +71,30 @@ restore_previous_version() {
 
 case "$#$*" in
 0 | 1--tls | 1--uninstall | 1--purge) ;;
-1--help | 1-h) exec sed -n '2,/^$/s/^# \{0,1\}//p' "$0" ;;
-*) refuse "usage: sh install.sh [--tls | --uninstall | --purge | --help]" ;;
+1--help | 1-h) printf '%s\n\n' "$USAGE"; exec sed -n '2,/^$/s/^# \{0,1\}//p' "$0" ;;
+*) refuse "$USAGE" ;;
 esac
 [ -n "$DESTDIR" ] || [ "$(id -u)" -eq 0 ] || refuse "run this as root."
 ! grep -Eqs '^(lxc|error_handling|gunicorn):' "$SETTINGS" ||
     refuse "$SETTINGS belongs to the Flask service of lxc_autoscale_ml.
-To replace that service:
+To replace that service, do this on $HOST only; a node that is already migrated would lose its API key:
   1. mv $SETTINGS $SETTINGS.flask
-  2. sh install.sh, which creates a new configuration with a new API key
+  2. $INSTALL  # creates a new configuration with a new API key
   3. copy host, port, limits and keys of at least 16 characters from the old configuration
   4. $RESTART"
 
 ### Remove
 
 if [ "${1:-}" = --uninstall ] || [ "${1:-}" = --purge ]; then
-    if grep -qs "bin/$NAME.py" "$UNIT"; then
-        "$SYSTEMCTL" disable --now --quiet "$NAME.service"
-        rm "$UNIT"
-        "$SYSTEMCTL" daemon-reload
-        "$SYSTEMCTL" reset-failed "$NAME.service" 2>/dev/null || true # a stop during a change fails
-    fi
+    if grep -qs "bin/$NAME.py" "$UNIT"; then remove_unit; fi
     rm -f "$MODULE" "$MODULE.old" "$MODULE.tmp" "$UNIT.old" "$UNIT.tmp" "$LOGROTATE"
     ! grep -qs '[1-9]' "$DESTDIR/sys/fs/cgroup/system.slice/$NAME.service/cgroup.procs" ||
         echo "A change is still running. It will finish, and its result will be in the log."
-    [ "$1" = --purge ] ||
-        { echo "Removed $NAME. $SETTINGS, the records and the logs were kept; --purge removes them."; exit; }
+    if [ "$1" = --uninstall ]; then
+        echo "Removed $NAME. $SETTINGS, the records and the logs were kept."
+        printf '%s\n' "To remove them too, run on $HOST: $INSTALL --purge"
+        exit
+    fi
     rm -rf "$SETTINGS" "$SETTINGS.new" "$SETTINGS.tmp" "$UNIT.d" "$DESTDIR/etc/cron.d/$NAME"
     rm -f "${SETTINGS%/*}/api_key" # the unit proposes this file for a credential
     rm -rf "$DESTDIR/var/lib/${NAME:?}" # the records of operations
@@ -115,7 +125,7 @@ if grep -qs '^[^#]*Credential.*=' "$UNIT.d"/*.conf; then
     echo stand-in-for-the-key >"$TMP/api_key"
 elif grep -qs '^[^#]*Credential.*=' "$UNIT"; then
     refuse "an upgrade replaces $UNIT, which names a credential.
-Run \"systemctl edit $NAME\", enter [Service] and that line, and then run: sh install.sh"
+On $HOST, run \"systemctl edit $NAME\", enter [Service] and that line, and then run: $INSTALL"
 fi
 
 if exists "$SETTINGS"; then option=--check-config; else option=--version; fi
@@ -150,13 +160,12 @@ END
 echo "Installed $MODULE and $UNIT."
 
 # What others call this node in a URL: its IPv4 address, or else the IPv6 one, or else its name.
-node=$(hostname)
-node=$({ getent ahostsv4 "$node" || getent ahostsv6 "$node" || true; echo "$node"; } 2>/dev/null |
+node=$({ getent ahostsv4 "$HOST" || getent ahostsv6 "$HOST" || true; echo "$HOST"; } 2>/dev/null |
     awk '$1 !~ /^(127|::|fe80)/ {print ($1 ~ /:/ ? "[" $1 "]" : $1); exit}')
 if exists "$SETTINGS"; then
     echo "Kept $SETTINGS."
     [ "${1:-}" != --tls ] || grep -q '^ *tls_certificate:.*/' "$SETTINGS" ||
-        echo "To enable TLS, set these two settings in the section server, replacing their old lines:
+        echo "To enable TLS on $HOST, set these two settings in the section server, replacing their old lines:
   tls_certificate: $CERTIFICATE.pem
   tls_key: $CERTIFICATE.key
 Then run: $RESTART"
@@ -179,39 +188,53 @@ fi
 [ "$SYSTEMCTL" != : ] || { rm -f "$MODULE.old" "$UNIT.old"; exit; }
 start || {
     port=$(sed -n 's/^ *port:[^0-9]*\([0-9]*\).*/\1/p' "$SETTINGS")
-    ! ss -Hltnp "sport = :${port:-5000}" | grep . >&2 ||
-        fail "port ${port:-5000} is in use by the program above.
-Stop it, or set another port in $SETTINGS. Then run: sh install.sh"
-    fail "the service does not start; see: journalctl -u $NAME"
+    ss -Hltnp "sport = :${port:-5000}" | grep . >&2 ||
+        fail "the service does not start; run on $HOST: journalctl -u $NAME"
+    # An upgrade keeps its service. So does a migration, where Flask's unit may be in /lib.
+    if [ ! -e "$UNIT.old" ] && [ ! -e "$DESTDIR/lib/systemd/system/$NAME.service" ]; then
+        remove_unit
+        echo "Removed $UNIT again, so that it cannot take the port later. The configuration was kept." >&2
+    fi
+    fail "port ${port:-5000} is in use by the program above.
+On $HOST, stop that program, or set another port in $SETTINGS.
+Then run: $INSTALL"
 }
 end=$(($(date +%s) + 60))
 until url=$(/usr/bin/python3 -I "$MODULE" --config "$SETTINGS" --health 2>"$TMP/health"); do
     [ "$(date +%s)" -lt "$end" ] ||
-        fail "the service does not become healthy; see: journalctl -u $NAME
+        fail "the service does not become healthy; run on $HOST: journalctl -u $NAME
 /health/check reports: $(cat "$TMP/health")"
     sleep 1
 done
 rm -f "$MODULE.old" "$UNIT.old"
 
-key="awk '\$1 == \"api_key:\" {print \$2}' $SETTINGS | tr -d \\\"\\'"
-grep -Eq '^ *api_key: *[^ ]{16}' "$SETTINGS" ||
-    key="cat $DESTDIR/run/credentials/$NAME.service/api_key"
+credential=$DESTDIR/run/credentials/$NAME.service/api_key
+if grep -Eq '^ *api_key: *[^ ]{16}' "$SETTINGS"; then
+    key="\$(awk '\$1 == \"api_key:\" {print \$2}' $SETTINGS | tr -d \"\\\"'\\r\")"
+elif [ -e "$credential" ]; then
+    key="\$(cat $credential)"
+else
+    key="'ONE OF YOUR API KEYS'"
+fi
 cat <<END
-The service is enabled, running and healthy. Try on this host:
-  KEY=\$($key)
+The service is enabled, running and healthy. Try on $HOST:
+  KEY=$key
   curl -sS --noproxy '*' -H "X-API-Key: \$KEY" http:${url#*:}/routes
 END
 case "$(sed -n "s/^ *host: *[\"']*//p" "$SETTINGS") $url" in
 127.* | ::1*) ;;
 *https:*)
-    pem=$(sed -n "s/^ *tls_certificate: *[\"']*\([^\"' ]*\).*/\1/p" "$SETTINGS")
+    pem=$(sed -n "s/^ *tls_certificate: *[\"']*\([^\"'[:space:]]*\).*/\1/p" "$SETTINGS")
     pin=$(openssl x509 -in "$pem" -pubkey -noout | openssl pkey -pubin -outform der |
         openssl dgst -sha256 -binary | openssl enc -base64)
     url=$(echo "$url" | sed "s|//127.0.0.1:|//$node:|")
+    [ "${pem##*/}" = pve-ssl.pem ] ||
+        echo "Do not use the pin below if a renewal replaces your certificate's key, as with Let's Encrypt;
+connect to the certificate's name instead, without -k and --pinnedpubkey."
     echo "On another machine, with the same KEY (the pin trusts only this node's certificate):
   curl -sSk --pinnedpubkey 'sha256//$pin' -H \"X-API-Key: \$KEY\" '$url/routes'"
     ;;
 *) echo "The port is open to the network without TLS: anyone who sees the key can destroy containers.
-Set tls_certificate and tls_key, or host: \"127.0.0.1\", in $SETTINGS.
+On $HOST, set tls_certificate and tls_key, or host: \"127.0.0.1\", in $SETTINGS.
 Then run: $RESTART" ;;
 esac

@@ -12218,7 +12218,8 @@ class Installer:
             "TMPDIR": str(self.directory),
             **environment,
         }
-        return run(["sh", "source/install.sh", *arguments], cwd=self.directory, env=environment)
+        script = f"{self.source.name}/install.sh"
+        return run(["sh", script, *arguments], cwd=self.directory, env=environment)
 
     def succeed(self, *arguments, **environment):
         """Run install.sh, which must succeed, and return its output."""
@@ -12391,7 +12392,7 @@ def test_wrong_arguments_of_the_installer_change_nothing(installer, arguments):
 
 
 def test_the_installers_help_lists_its_options(installer):
-    options = re.findall(r"install\.sh +(--\w+) +\w", installer.succeed("--help"))
+    options = re.findall(r"(?m)^ +(--\w+) +\w", installer.succeed("--help"))
     assert options == ["--tls", "--uninstall", "--purge", "--help"]
     assert (installer.files(), installer.systemctl_calls()) == ({}, [])
 
@@ -12402,6 +12403,90 @@ def test_the_installer_names_the_program_that_has_the_port(installer):
         result = installer.run()
     facts = Mentions(f"port {installer.port}", f"pid={os.getpid()},")
     assert (result.returncode, result.stderr) == (1, facts)
+
+
+ON_THIS_HOST = f"on {socket.gethostname()}"
+
+
+@table(
+    "arguments, files",
+    {
+        "help": (["--help"], {}),
+        "usage": (["--wrong"], {}),
+        "uninstall": (["--uninstall"], {}),
+        "Flask": ([], {CONFIG_FILE: "lxc:\n"}),
+        "credential": ([], {UNIT: "LoadCredential=api_key:/etc/key\n"}),
+    },
+)
+@pytest.mark.parametrize("name", ["setup", r"root's $new \file s"])
+def test_the_installers_advice_names_its_host_and_full_path(installer, name, arguments, files):
+    installer.source = installer.source.rename(installer.directory / name)
+    (installer.root / name).mkdir()  # a cd that obeys CDPATH would go here
+    for path, text in files.items():
+        installer.write(path, text)
+    result = installer.run(*arguments, CDPATH=str(installer.root))
+    output = result.stdout + result.stderr
+    (command,) = re.findall(r" (sh .*install\.sh\S*)", output)
+    assert shlex.split(command) == ["sh", str(installer.source / "install.sh")]
+    assert output == Mentions(ON_THIS_HOST)
+
+
+@needs("ss")
+def test_a_first_installation_on_a_taken_port_removes_its_unit(installer):
+    advice = Mentions("Removed", "was kept", ON_THIS_HOST, f"sh '{installer.source}/install.sh'")
+    with socket.create_server(("127.0.0.1", installer.port)):
+        for attempt in 1, 2:
+            result = installer.run()
+            assert (result.returncode, result.stderr) == (1, advice)
+            assert UNIT not in installer.files()
+            calls = installer.systemctl_calls()
+            assert calls.count(f"disable --now --quiet {NAME}.service") == attempt
+    config = installer.files()[CONFIG_FILE]
+    assert installer.succeed() == Mentions("healthy", ON_THIS_HOST)
+    assert installer.files() == {PROGRAM: ANY, UNIT: ANY, LOGROTATE: ANY, CONFIG_FILE: config}
+
+
+@needs("ss")
+@table("unit", {"upgrade": UNIT, "migration": f"lib/systemd/system/{NAME}.service"})
+def test_a_taken_port_disables_no_existing_service(installer, unit):
+    text = "[Service]\nExecStart=/bin/false\n"
+    installer.write(unit, text)
+    with socket.create_server(("127.0.0.1", installer.port)):
+        result = installer.run()
+    assert (result.returncode, result.stderr) == (1, Mentions("is in use"))
+    assert installer.files()[unit] == text
+    assert [call for call in installer.systemctl_calls() if "disable" in call] == []
+
+
+@needs("openssl")
+def test_the_installer_warns_against_pinning_another_certificate(installer):
+    installer.add_node_certificate()
+    assert "renewal" not in installer.succeed()
+    make_certificate(installer.directory / "pve/local", "pveproxy-ssl")
+    installer.write(CONFIG_FILE, installer.files()[CONFIG_FILE].replace("pve-ssl", "pveproxy-ssl"))
+    output = installer.succeed()
+    assert output == Mentions("Do not use the pin", "renewal")
+    assert "sha256//" in output.splitlines()[-1]
+
+
+@needs("curl", "openssl")
+@table("quote", {"double quotes": '"', "single quotes": "'", "no quotes": ""})
+def test_the_installers_examples_work_with_crlf(installer, quote):
+    installer.add_node_certificate()
+    installer.install_files()
+    config = installer.files()[CONFIG_FILE].replace('api_key: "', 'api_key: "keep-the-r-')
+    config = re.sub(r'(?m): "(.+)"$', rf": {quote}\1{quote}", config)
+    installer.write(CONFIG_FILE, config.replace("\n", "\r\n"))
+    assert installer.try_examples(installer.succeed()) == ["success", "success"]
+
+
+@needs("curl")
+def test_the_installer_prints_a_placeholder_for_a_list_of_keys(installer):
+    installer.edit(f"{NAME}.yaml", "  api_key: .*\n", "")
+    installer.edit(f"{NAME}.yaml", r"api_keys: \[\]", f"api_keys: ['{OTHER_KEY}']")
+    output = installer.succeed()
+    assert OTHER_KEY not in output
+    assert installer.try_examples(output.replace("ONE OF YOUR API KEYS", OTHER_KEY)) == ["success"]
 
 
 ADMINISTRATORS_FILES = [
