@@ -11836,7 +11836,8 @@ def test_the_manuals_retry_can_be_run_again_after_it_has_printed_000(start, tmp_
     assert run_manual_retry(old, tmp_path / "down", "--retry-max-time 1") == "000"
     assert run_manual_retry(start(host=old.host), tmp_path / "again") == "200"
     assert json.loads((tmp_path / "again/lxc-reply.json").read_text())["data"]["vm_id"] == 9103
-    assert old.host.changes() == ["pct clone 104 9103 --hostname web-03"]
+    set_dhcp = Matches("pct set 9103 --net0 .*ip=dhcp.*")
+    assert old.host.changes() == ["pct clone 104 9103 --hostname web-03", set_dhcp]
 
 
 @needs("curl")
@@ -12015,23 +12016,116 @@ def test_no_example_names_its_container_twice():
     assert [block for block in blocks if block.count("104") > 1] == []
 
 
-@needs("curl", "jq")
-@pytest.mark.parametrize("fails", [False, True])
-def test_the_manual_rolls_back_only_to_its_new_snapshot(api, tmp_path, fails):
-    api.host.add(104, snapshots=["myjob_1"])
-    if fails:
-        api.host.inject("snapshot", 104, stderr="snapshot feature is not available\n")
-    steps = recipe("snapshots", "Take a snapshot") + recipe("snapshots", "Roll back")
-    run_in_shell(api, tmp_path, definitions() + "".join(steps))
-    snapshot, *rest = api.host.changes()
-    assert snapshot == Matches(r"pct snapshot 104 myjob_\d{10}")
-    assert rest == ([] if fails else [snapshot.replace("snapshot", "rollback")])
+def fill_in(script, **placeholders):
+    return re.sub(r"\w+", lambda word: str(placeholders.get(word[0], word[0])), script)
+
+
+@needs("curl")
+def test_the_manuals_requests_get_400_until_their_placeholders_are_filled_in(api, tmp_path):
+    api.host.add(104)
+    blocks = [block for page in PAGES for block in code_blocks(page.read_text())]
+    script = "".join(block for block in blocks if re.search(r'vm_id(=|": )(CLONE_)?ID', block))
+    only_codes = definitions().replace("-sS", "-s -o /dev/null -w '%{http_code} '")
+    printed = run_in_shell(api, tmp_path, "sleep() { :; }\n" + only_codes + script).stdout
+    assert re.findall(r"\d+", printed) == ["400"] * 14
+    assert api.host.changes() == []
+
+
+@needs("curl")
+def test_the_everyday_requests_work_once_they_are_filled_in(api, tmp_path):
+    api.host.add(104)
+    script = "".join(code_blocks(read_page("everyday")))
+    script = fill_in(script, ID=104, CLONE_ID=105, NAME="mine", NODE="proxmox")
+    printed = run_in_shell(api, tmp_path, definitions() + script).stdout
+    assert [json.loads(line)["status"] for line in printed.splitlines()] == ["success"] * 12
+    assert api.host.changes() == [
+        "pct set 104 --cores 4",
+        "pct set 104 --memory 4096",
+        "pct resize 104 rootfs +5G",
+        "pct start 104",
+        "pct shutdown 104 --timeout 60 --forceStop 0",
+        "pct snapshot 104 mine",
+        "pct rollback 104 mine",
+        "pct delsnapshot 104 mine",
+        "pct clone 104 105 --hostname mine",
+        Matches("pct set 105 --net0 .*ip=dhcp.*"),
+        "pct destroy 105 --force 1",
+    ]
+
+
+def test_an_everyday_request_that_stops_or_cannot_be_undone_has_its_own_block():
+    blocks = code_blocks(read_page("everyday"))
+    risky = [each for each in blocks if re.search("/(increase|shutdown|rollback|delete)", each)]
+    assert [block.count("$URL") for block in risky] == [1] * 5
+
+
+@needs("curl")
+def test_the_manual_rolls_back_to_the_snapshot_that_its_block_names(api, tmp_path):
+    api.host.add_many([104, 106], snapshots=["mine"])
+    (script,) = recipe("snapshots", "Roll back")
+    run_in_shell(api, tmp_path, definitions() + fill_in(script, ID=106, NAME="mine"))
+    assert api.host.changes() == ["pct rollback 106 mine"]
+
+
+@needs("curl")
+@table("vm_id, fails", {"it exists": (104, False), "it is missing": (105, True)})
+def test_the_manual_makes_curl_fail_after_an_error_response(api, tmp_path, vm_id, fails):
+    api.host.add(104)
+    (script,) = recipe("errors", "Status codes")
+    printed = run_in_shell(api, tmp_path, definitions() + fill_in(script, ID=vm_id)).stdout
+    assert printed == Mentions(f"VM {vm_id}")
+    assert ("The request failed" in printed) == fails
+
+
+NIGHTLY = [f"api_nightly_2001-01-0{day}" for day in range(1, 9)]
+TONIGHT = "api_nightly_2001-01-09"
+
+
+@pytest.fixture
+def run_nightly_job(api, tmp_path):
+    """Set the manual's job up for two containers, each with a foreign and eight own snapshots."""
+    for vm_id in 104, 106:
+        api.host.add(vm_id)
+        for second, name in enumerate(["auto_1", *NIGHTLY], 1):
+            api.host.append_to_config(vm_id, "", f"[{name}]", f"snaptime: {second}")
+    link_commands(tmp_path, ["bash"])
+    (tmp_path / "header").write_text(f"X-API-Key: {KEY}\n")
+    (script,) = recipe("snapshots", "A nightly job", "bash")
+    script = script.replace("ID ID", "104 106").replace("/root/lxc-nightly", ".")
+    command = shlex.join(["bash", "-c", "date() { echo 2001-01-09; }\n" + script])
+    return lambda: run_in_shell(api, tmp_path, command, KEY="")
+
+
+@needs("bash", "curl", "jq")
+def test_the_nightly_job_keeps_seven_days_even_if_it_runs_twice(api, run_nightly_job):
+    first, second = run_nightly_job(), run_nightly_job()
+    assert (first.returncode, first.stdout, first.stderr) == (0, "", "")
+    assert (second.returncode, second.stderr) == (1, Mentions(TONIGHT))
+    assert api.host.snapshots(104) == api.host.snapshots(106) == ["auto_1", *NIGHTLY[2:], TONIGHT]
+
+
+@needs("bash", "curl", "jq")
+@table("command, new", {"snapshot": ("snapshot", []), "deletion": ("delsnapshot", [TONIGHT])})
+def test_the_nightly_job_reports_a_failure_and_goes_on(api, run_nightly_job, command, new):
+    api.host.inject(command, 104, stderr=BACKUP_LOCK)
+    result = run_nightly_job()
+    assert (result.returncode, result.stderr) == (1, Mentions(BACKUP_LOCK, "container 104"))
+    assert api.host.snapshots(104) == ["auto_1", *NIGHTLY, *new]
+    assert api.host.snapshots(106) == ["auto_1", *NIGHTLY[2:], TONIGHT]
+
+
+@needs("bash", "curl", "jq")
+def test_the_nightly_job_fails_if_the_daemon_is_down(api, run_nightly_job):
+    api.stop()
+    result = run_nightly_job()
+    assert (result.returncode, result.stderr) == (1, Mentions("container 104", "container 106"))
 
 
 @needs("curl", "jq", "openssl")
 def test_the_manuals_clone_is_made_once_and_started_with_its_own_address(api, tmp_path):
     api.host.add(104, **STATIC)
     key, clone, power_on = recipe("clones", "Clone a running container with a static address")
+    power_on = fill_in(power_on, CLONE_ID=9120)
     script = "sleep() { :; }\n" + definitions() + key + clone + clone + power_on
     first, again, started = map(json.loads, run_in_shell(api, tmp_path, script).stdout.splitlines())
     assert first["data"] == {"vm_id": 9120, "started": False}
@@ -12048,17 +12142,19 @@ def test_the_manual_starts_nothing_after_a_failed_clone(api, tmp_path, vm_ids):
     api.host.inject("set", 9120, stderr="unable to write the configuration\n")
     steps = recipe("clones", "Clone a running container with a static address")
     result = run_in_shell(api, tmp_path, "sleep() { :; }\n" + definitions() + "".join(steps))
-    assert result.stderr == Mentions("step 2 failed")
+    assert [json.loads(line)["status"] for line in result.stdout.splitlines()] == ["error"] * 2
     assert (api.host.exists(9120), api.host.is_running(9120)) == (True, False)
 
 
 @needs("curl", "jq")
-@pytest.mark.parametrize("query", ["?tag=", "?tga="])
-def test_the_manual_acts_only_on_containers_with_the_tag(api, tmp_path, query):
-    for vm_id, tags in (104, "web"), (105, "webmail"), (106, None), (107, "db;web"):
+@pytest.mark.parametrize("name", ["tag", "tga"])
+@pytest.mark.parametrize("tag", ["web", "group+worker"])
+def test_the_manual_acts_only_on_containers_with_the_tag(api, tmp_path, name, tag):
+    for vm_id, tags in (104, tag), (105, f"{tag}mail"), (106, None), (107, f"db;{tag}"):
         api.host.add(vm_id, tags=tags)
     (script,) = recipe("status", "Containers with a tag")
-    result = run_in_shell(api, tmp_path, definitions() + script.replace("?tag=", query))
+    script = fill_in(script, web=tag).replace("tag=$tag", f"{name}=$tag")
+    result = run_in_shell(api, tmp_path, definitions() + script)
     assert (re.findall(r"for VM (\d+)", result.stdout), result.stderr) == (["104", "107"], "")
 
 
