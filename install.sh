@@ -77,7 +77,7 @@ esac
 [ -n "$DESTDIR" ] || [ "$(id -u)" -eq 0 ] || refuse "run this as root."
 ! grep -Eqs '^(lxc|error_handling|gunicorn):' "$SETTINGS" ||
     refuse "$SETTINGS belongs to the Flask service of lxc_autoscale_ml.
-To replace that service, do this on $HOST only; a node that is already migrated would lose its API key:
+To replace that service, do this on $HOST only; on a migrated node, it would replace the API key:
   1. mv $SETTINGS $SETTINGS.flask
   2. $INSTALL  # creates a new configuration with a new API key
   3. copy host, port, limits and keys of at least 16 characters from the old configuration

@@ -2290,7 +2290,8 @@ def wait_for_other_process(operation: Operation) -> Result:
     body = ApiError(500, "The daemon ended during the change; inspect the container").body(UNKNOWN)
     if operation.clone_id:
         body["data"] = Cloned(vm_id=operation.clone_id, started=False)
-        body["error"] += f"; {stray_volumes(operation.clone_id)}, and may have its source's address"
+        body["error"] += f"; {stray_volumes(operation.clone_id)}"
+        body["error"] += "; the clone may have its source's address"
     body["error"] += f"; {may_stay_locked(operation.vm_id)}"
     return Result(500, body)
 

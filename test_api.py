@@ -12091,7 +12091,7 @@ def run_nightly_job(api, tmp_path):
     link_commands(tmp_path, ["bash"])
     (tmp_path / "header").write_text(f"X-API-Key: {KEY}\n")
     (script,) = recipe("snapshots", "A nightly job", "bash")
-    script = script.replace("ID ID", "104 106").replace("/root/lxc-nightly", ".")
+    script = fill_in(script, FIRST_ID=104, SECOND_ID=106).replace("/root/lxc-nightly", ".")
     command = shlex.join(["bash", "-c", "date() { echo 2001-01-09; }\n" + script])
     return lambda: run_in_shell(api, tmp_path, command, KEY="")
 
