@@ -11847,13 +11847,18 @@ def test_the_manuals_retry_sends_nothing_without_an_idempotency_key(api, tmp_pat
     assert operations(api) == []
 
 
+def pruning_command(vm_id=104, prefix="myjob_"):
+    (script,) = recipe("snapshots", "Delete old snapshots")
+    return fill_in(script, ID=vm_id, myjob_=prefix)
+
+
 def run_manual_script(
     api, directory, rounds, each_round=":", key=KEY, errors=(), path="/scale/cores"
 ):
     """Run the manual's loop for a path for so many rounds, and then its command for pruning."""
     loops = [block for block in code_blocks(read_page("scaling")) if "while sleep" in block]
     (loop,) = [block for block in loops if f"$URL{path}" in block]
-    (pruning,) = recipe("snapshots", "Delete old snapshots")
+    pruning = pruning_command()
     count = f"sleep() {{ round=$((round + 1)); {each_round}; [ $round -le {rounds} ]; }}\n"
     result = run_in_shell(api, directory, count + definitions() + loop + pruning, KEY=key)
     assert (result.returncode, result.stderr.splitlines()) == (0, list(errors))
@@ -12011,6 +12016,35 @@ def test_the_manuals_pruning_keeps_the_newest_three_and_other_snapshots(api, tmp
     assert api.host.snapshots(104) == foreign + own[2:]
 
 
+@needs("bash", "curl", "jq")
+@pytest.mark.parametrize("shell", ["sh", "bash"])
+@table(
+    "vm_id, prefix, error",
+    {
+        "empty prefix": (104, "", "prefix"),
+        "two ids": ("104 105", "myjob_", "105"),
+        "placeholder": ("ID", "myjob_", "Invalid vm_id"),
+    },
+)
+def test_the_manuals_pruning_deletes_nothing_after_a_slip(
+    api, tmp_path, shell, vm_id, prefix, error
+):
+    api.host.add_many([104, 105, 106], snapshots=[f"myjob_{number}" for number in range(5)])
+    link_commands(tmp_path, ["bash"])
+    earlier_paste = "id=106 keep=3 prefix=myjob_\n"
+    script = definitions() + earlier_paste + pruning_command(vm_id, prefix)
+    result = run_in_shell(api, tmp_path, shlex.join([shell, "-c", script]))
+    assert (api.host.changes(), result.stderr) == ([], Mentions(error))
+
+
+@needs("curl", "jq")
+def test_the_manuals_pruning_follows_its_id_and_prefix(api, tmp_path):
+    names = [f"{prefix}{number}" for prefix in ("myjob_", "other_") for number in range(4)]
+    api.host.add_many([104, 106], snapshots=names)
+    run_in_shell(api, tmp_path, definitions() + pruning_command(106, "other_"))
+    assert api.host.changes() == ["pct delsnapshot 106 other_0"]
+
+
 def test_no_example_names_its_container_twice():
     blocks = [block for page in PAGES for block in code_blocks(page.read_text())]
     assert [block for block in blocks if block.count("104") > 1] == []
@@ -12111,6 +12145,41 @@ def test_the_nightly_job_reports_a_failure_and_goes_on(api, run_nightly_job, com
     result = run_nightly_job()
     assert (result.returncode, result.stderr) == (1, Mentions(BACKUP_LOCK, "container 104"))
     assert api.host.snapshots(104) == ["auto_1", *NIGHTLY, *new]
+    assert api.host.snapshots(106) == ["auto_1", *NIGHTLY[2:], TONIGHT]
+
+
+@needs("bash", "curl", "jq")
+def test_the_nightly_job_reports_a_lock_and_its_repair_as_plain_text(api, run_nightly_job):
+    busy = "zfs error: cannot destroy snapshot: dataset is busy"
+    api.host.inject("delsnapshot", 104, stderr=busy, lock="snapshot-delete")
+    result = run_nightly_job()
+    (failed,) = [operation for operation in operations(api) if operation["state"] == "failed"]
+    assert failed["details"] == Mentions("locked (snapshot-delete)", "pct unlock 104")
+    assert (result.returncode, result.stdout) == (1, "")
+    assert result.stderr == f"{busy}\n{failed['details']}\nThe job failed for container 104.\n"
+    assert api.host.snapshots(104) == ["auto_1", *NIGHTLY, TONIGHT]
+    assert api.host.snapshots(106) == ["auto_1", *NIGHTLY[2:], TONIGHT]
+
+
+@needs("bash", "curl", "jq")
+def test_the_nightly_job_reports_an_error_without_details(run_nightly_job, tmp_path):
+    (tmp_path / "header").write_text("X-API-Key: THE API KEY\n")
+    assert run_nightly_job().stderr.splitlines() == [
+        "Missing or invalid API key",
+        "The job failed for container 104.",
+        "Missing or invalid API key",
+        "The job failed for container 106.",
+    ]
+
+
+@needs("bash", "curl", "jq")
+@table("command, calls", {"snapshot": ("snapshot", 1), "deletion": ("delsnapshot", 2)})
+def test_the_nightly_job_names_the_container_in_each_warning(api, run_nightly_job, command, calls):
+    api.host.inject(command, 106, exit_status=0, works=True, stdout="WARN: one\nWARN: two\n")
+    result = run_nightly_job()
+    assert (result.returncode, result.stderr) == (0, "")
+    warnings = [Mentions("VM 106", "WARN: one"), Mentions("VM 106", "WARN: two")]
+    assert result.stdout.splitlines() == warnings * calls
     assert api.host.snapshots(106) == ["auto_1", *NIGHTLY[2:], TONIGHT]
 
 
