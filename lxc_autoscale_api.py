@@ -85,7 +85,7 @@ from typing import (
 )
 from urllib.parse import parse_qsl, unquote
 
-VERSION = "1.6.22"
+VERSION = "1.6.23"
 CONFIG_PATH = "/etc/lxc_autoscale_ml/lxc_autoscale_api.yaml"
 SAMPLE_KEY = "your-secret-api-key"
 
@@ -458,12 +458,14 @@ def verify_resize(change: Change, disk: str, wanted: int, step: Step) -> str | N
     if may_be_early and re.search(any_of(EARLY_CHECK, STORAGE_REFUSAL, NO_WORKER), error):
         return error  # if the size has changed, somebody else has changed it
     size = change.fetch_now(vm_id).conf.size(disk)
+    wanted_gb = in_unit(wanted, GIB)
     # If pct failed without a sign of work, an unexpected size is somebody else's doing.
     if size == old.size or (step.exit and size != wanted and not step.shows_work()):
-        return error or f"pct exited {step.exit}, and {disk} of VM {vm_id} has not grown"
-    if in_unit(size, GIB) != in_unit(wanted, GIB):  # pct adds to the real size, and not to size=
+        found = f"size= of {disk} of VM {vm_id} is {in_unit(size, GIB)} GB, not {wanted_gb} GB"
+        return error or f"pct exited {step.exit}, and {found}; the disk may have grown"
+    if in_unit(size, GIB) != wanted_gb:  # pct adds to the real size, and not to size=
         sizes = f"from {in_unit(old.size, GIB)} GB to {in_unit(size, GIB)} GB"
-        change.warn(f"{disk} of VM {vm_id} has changed {sizes}, not to {in_unit(wanted, GIB)} GB")
+        change.warn(f"{disk} of VM {vm_id} has changed {sizes}, not to {wanted_gb} GB")
     ended_cleanly = step.exit == 0 and not error
     if not step.says(NOT_GROWN) and (step.says(GROWN) or is_subvolume or ended_cleanly):
         return f"The volume {disk} of VM {vm_id} has grown, but pct failed" if step.exit else None
@@ -1147,7 +1149,7 @@ def stop_container(change: Change, vm_id: int) -> None:
 
 @Endpoint("POST", "/power/shutdown", "Shut down VM {vm_id}", needs_quorum=False)
 def shut_down_container(change: Change, vm_id: int, timeout: int = 60) -> None:
-    """Graceful shutdown. It fails if the container is still running after the timeout."""
+    """Graceful shutdown. It fails after about twice the timeout if the container ignores it."""
     set_power(change, SHUTDOWN, vm_id, timeout=timeout, forceStop=False)
 
 

@@ -1261,6 +1261,20 @@ def test_a_failed_resize_that_has_grown_the_volume_to_another_size_gets_the_repa
     assert_error(response, 500, "incomplete", error=Mentions("has grown"), details=Mentions("+1G"))
 
 
+@table(
+    "exit_status, size_gb",
+    {"the real size was below size=": (0, 8), "pct failed, and size= is unexpected": (255, 9)},
+)
+def test_a_silent_resize_that_misses_its_size_may_have_grown_the_disk(api, exit_status, size_gb):
+    response = resize_by_hand(api, "tank:subvol-104-disk-0", f"{size_gb}G", exit_status)
+    error = (
+        f"pct exited {exit_status}, and size= of rootfs of VM 104 is {size_gb} GB, not 13 GB;"
+        " the disk may have grown"
+    )
+    details = f"pct resize 104 rootfs +5G: exit status {exit_status}\nVM 104 is stopped"
+    assert_error(response, 500, "incomplete", error=error, details=details)
+
+
 def test_a_template_is_not_grown(api):
     api.host.add(104, template=1)
     assert_error(change(api, "resize"), 409, "nothing_done", error=Mentions("template"))
