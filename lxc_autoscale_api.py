@@ -6143,7 +6143,10 @@ def build_config(document: Document, credential: str) -> Config:
         sections[name] = build_section(document, name, defaults)
         known |= {f"{name}.{declared.name}" for declared in fields(defaults)}
     for name in document.lines.keys() - known:
-        document.reject(name, "is unknown; the sample lxc_autoscale_api.yaml lists all settings")
+        section = name.partition(".")[0]  # an unknown name may be an API key, so it is not shown
+        error = f"{section} has no such setting" if section in known else "the section is unknown"
+        advice = "the sample lxc_autoscale_api.yaml lists all settings"
+        document.errors.setdefault(document.lines[name], f"{error}; {advice}")
 
     new = Config(**sections, roles=build_roles(document, sections["authentication"]))
     try:
@@ -6333,6 +6336,7 @@ def skip_spaces(text: str, position: int) -> int:
 
 
 def load_yaml(text: str) -> Document:
+    """Parse a file. The errors quote nothing from it, because any word may be an API key."""
     document = Document()
     section = ""
     open_list = ""  # the setting without a value to which `- item` lines may follow
@@ -6369,13 +6373,15 @@ def load_yaml(text: str) -> Document:
             if indent == section_indent:
                 section, open_list, key_indent = key, "", None
                 if (first := document.lines.setdefault(key, at)) != at:
-                    raise ValueError(f"{key} may appear only once, and is already in line {first}")
+                    raise ValueError(
+                        f"this section may appear only once, and is already in line {first}"
+                    )
                 if value is not None:
-                    raise ValueError(f"{key} must be a section, with its settings below it")
+                    raise ValueError("expected a section, with its settings indented below it")
             elif indent < section_indent or key_indent not in (None, indent):
                 raise ValueError("the indentation matches no line above")
             elif name in document.lines:
-                raise ValueError(f"the key '{key}' appears twice")
+                raise ValueError("this setting appears twice in its section")
             else:
                 document.lines[name], document.values[name] = at, value
                 open_list = name if value is None else ""

@@ -9166,6 +9166,22 @@ proxmox:
 
 
 @table(
+    "lines, wrong, fact",
+    {
+        "a setting": (f"  {KEY_B}: web", [3], "authentication has no such setting"),
+        "a repeated setting": (f"pool_keys:\n  {KEY_B}:\n  {KEY_B}:", [5], "twice"),
+        "a section": (f"{KEY_B}:\n  pool: web", [3, 4], "section is unknown"),
+        "a section with a value": (f"{KEY_B}: web", [3], "expected a section"),
+        "a repeated section": (f"{KEY_B}:\n{KEY_B}:", [3, 4], "only once"),
+    },
+)
+def test_a_key_in_place_of_a_name_is_not_printed(check_config, lines, wrong, fact):
+    result = check_config(MINIMAL_CONFIG + lines)
+    assert (refused_lines(result), result.stderr) == (wrong, Mentions(fact))
+    assert KEY_B not in result.stderr
+
+
+@table(
     "text, line",
     {
         "open bracket": (MINIMAL_CONFIG + "server:\n  trusted_proxies: [a\n", 4),
