@@ -85,7 +85,7 @@ from typing import (
 )
 from urllib.parse import parse_qsl, unquote
 
-VERSION = "1.6.23"
+VERSION = "1.7.0"
 CONFIG_PATH = "/etc/lxc_autoscale_ml/lxc_autoscale_api.yaml"
 SAMPLE_KEY = "your-secret-api-key"
 
@@ -4884,7 +4884,7 @@ def authenticate(request: Request) -> str:
         metrics.count(Metric.AUTH_FAILURES)
         headers = {"WWW-Authenticate": 'ApiKey realm="lxc_autoscale_api"'}
         raise ApiError(401, "Missing or invalid API key", headers=headers)
-    if roles[given].is_read_only and request.method in CHANGE_METHODS:
+    if roles[given] == READ_ONLY and request.method in CHANGE_METHODS:
         raise ApiError(403, "This API key is read-only (authentication.read_only_keys)")
     return given
 
@@ -4896,8 +4896,11 @@ def confine(key: str, route: Endpoint, parameters: JSON, pending: Sequence[Opera
     arrival, `pending` are the unfinished operations.
     """
     role = config.roles.get(key) if config.authentication.enabled else Role()
-    if role is None or (role.is_read_only and route.method in CHANGE_METHODS):
+    if role is None:
         raise ApiError(403, "This API key has lost its access since the request arrived")
+    if route.method in CHANGE_METHODS and route.path not in role.changes:
+        allows = f"{role.name} allows only {', '.join(['reads', *role.changes])}"
+        raise ApiError(403, f"This API key cannot use {route.path}: {allows}")
     if not role.pool or route.for_pool_keys == "all":
         return {}
     confined = f"This API key is confined to pool '{role.pool}'"
@@ -5454,8 +5457,10 @@ DELETE may have its parameters in a JSON body. HEAD and OPTIONS work too. `lxc_i
 `container_id` stand for `vm_id`, `new_lxc_id` for `new_vm_id`, and `new_lxc_name` and `hostname`
 for `new_vm_name`, in which _ becomes -.
 
-An API key may be read-only, or confined to a resource pool. Such a pool key reaches only the
-containers in its pool and sees only its pool's operations, and its clones join the pool.
+An API key may be read-only, or have a role that lists the changes that it may request. A listed
+change includes its own steps, such as the start of a clone. A key may also be confined to a
+resource pool, with or without a role. Such a pool key reaches only the containers in its pool and
+sees only its pool's operations, and its clones join the pool.
 
 A container may have 100 unfinished changes. A queued change is cancelled if its client disconnects
 or half-closes, and gets 409 or 503 after 60 s; with respond-async, it may wait for an hour. Each
@@ -5967,10 +5972,13 @@ def setting(default: T, rule: Rule) -> T:
 
 
 PATH = string("/.*", 4096, "an absolute path")
+CHANGE_PATHS = tuple(path for path, route in ENDPOINTS.items() if route.method in CHANGE_METHODS)
+CHANGE_PATH = string("|".join(CHANGE_PATHS), 100, f"one of {', '.join(CHANGE_PATHS)}")
+# If the line `changes:` is commented out, its paths would become guessable keys of the list above.
 API_KEY = string(
-    f"(?!{SAMPLE_KEY}$)[!-~]{{16,}}",
+    f"(?!({SAMPLE_KEY}|{'|'.join(CHANGE_PATHS)})$)[!-~]{{16,}}",
     MAX_HEAD,
-    "a key of your own: at least 16 ASCII characters, no spaces (openssl rand -hex 32)",
+    "a key of your own: at least 16 ASCII characters, no spaces, not a path (openssl rand -hex 32)",
 )
 NETWORK = ip_string("(?!dhcp).*", 100, "an IP address or network")
 CONTAINER_ID = integer(MIN_ID, MAX_ID)
@@ -6043,11 +6051,25 @@ class ProxmoxConfig:
     long_change_timeout_seconds: int = setting(3600, SECONDS)
 
 
+@dataclass(frozen=True)
+class RoleConfig:
+    """A section role_NAME, of which there may be several."""
+
+    # Not `api_keys`: without its heading, that could fall into `authentication` and get all rights.
+    keys: tuple[str, ...] = setting((), API_KEY)
+    changes: tuple[str, ...] = setting((), CHANGE_PATH)
+    pool: str = setting("", PARAMETERS["pool"])
+
+
 class Role(NamedTuple):
     """What an API key may do; by default everything."""
 
-    is_read_only: bool = False
+    name: str = ""  # of the section or setting that limits its changes
+    changes: tuple[str, ...] = CHANGE_PATHS
     pool: str = ""  # to which it is confined
+
+
+READ_ONLY = Role("authentication.read_only_keys", changes=())
 
 
 @dataclass(frozen=True)
@@ -6061,7 +6083,7 @@ class Config:
     containers: ContainersConfig = ContainersConfig()
     proxmox: ProxmoxConfig = ProxmoxConfig()
     # The dataclasses above are sections of the file. The rest is derived from it.
-    roles: dict[str, Role] = field(default_factory=dict)  # by API key, with those of `pool_keys`
+    roles: dict[str, Role] = field(default_factory=dict)  # by API key, for every key in the file
     tls: ssl.SSLContext | None = None
     warnings: tuple[str, ...] = ()  # about what is valid, but probably not intended
 
@@ -6137,18 +6159,20 @@ def build_config(document: Document, credential: str) -> Config:
     values = document.values
     if not values.get("authentication.api_key") and not values.get("authentication.api_keys"):
         values["authentication.api_key"] = credential
-    known = {*SECTIONS, *(name for name in document.lines if name.partition(".")[0] == "pool_keys")}
+    known = {name for name in document.lines if name.partition(".")[0] == "pool_keys"}
+    role_names = [name for name in document.lines if re.fullmatch(f"role_{NAME}", name)]
     sections = {}
-    for name, defaults in SECTIONS.items():
+    for name, defaults in (SECTIONS | dict.fromkeys(role_names, RoleConfig())).items():
         sections[name] = build_section(document, name, defaults)
-        known |= {f"{name}.{declared.name}" for declared in fields(defaults)}
+        known |= {name, *(f"{name}.{declared.name}" for declared in fields(defaults))}
     for name in document.lines.keys() - known:
         section = name.partition(".")[0]  # an unknown name may be an API key, so it is not shown
         error = f"{section} has no such setting" if section in known else "the section is unknown"
         advice = "the sample lxc_autoscale_api.yaml lists all settings"
         document.errors.setdefault(document.lines[name], f"{error}; {advice}")
 
-    new = Config(**sections, roles=build_roles(document, sections["authentication"]))
+    role_sections = {name: sections.pop(name) for name in role_names}
+    new = Config(**sections, roles=build_roles(document, sections["authentication"], role_sections))
     try:
         return replace(new, tls=load_tls(new.server))
     except ValueError as error:
@@ -6164,10 +6188,23 @@ def build_section(document: Document, section: str, defaults: Any) -> Any:
     return replace(defaults, **given)
 
 
-def build_roles(document: Document, settings: AuthenticationConfig) -> dict[str, Role]:
+def check_role(document: Document, name: str, role: RoleConfig, is_enforced: bool) -> None:
+    """Reject the slips in a section role_NAME that could give its keys more than was meant."""
+    if role.keys and not is_enforced:
+        document.reject(name, "confines nobody while authentication.enabled is false")
+    # It would inherit the next role's list if that role's heading and keys were commented out.
+    if role.keys and f"{name}.changes" not in document.values:
+        document.reject(name, "needs the setting changes; write `changes: []` to allow only reads")
+    if f"{name}.pool" in document.values and not role.pool:
+        document.reject(f"{name}.pool", "needs a value; remove it only to allow all containers")
+
+
+def build_roles(
+    document: Document, settings: AuthenticationConfig, role_sections: dict[str, RoleConfig]
+) -> dict[str, Role]:
     lists = {
         "authentication.api_keys": (Role(), (settings.api_key, *settings.api_keys)),
-        "authentication.read_only_keys": (Role(is_read_only=True), settings.read_only_keys),
+        "authentication.read_only_keys": (READ_ONLY, settings.read_only_keys),
     }
     for name in document.values:
         section, _, pool = name.partition(".")
@@ -6178,12 +6215,15 @@ def build_roles(document: Document, settings: AuthenticationConfig) -> dict[str,
                 document.reject(name, f"must begin with {PARAMETERS['pool'].description}")
             if pool_keys and not settings.enabled:
                 document.reject(name, "confines nobody while authentication.enabled is false")
+    for name, given in role_sections.items():
+        check_role(document, name, given, settings.enabled)
+        lists[f"{name}.keys"] = Role(name, given.changes, given.pool), given.keys
     roles: dict[str, Role] = {}
     for name, (role, keys) in lists.items():
         for key in filter(None, keys):
             if roles.setdefault(key, role) != role:
                 document.reject(name, "lists a key that also has another role")
-    if settings.enabled and all(role.is_read_only for role in roles.values()):
+    if settings.enabled and not any(role.changes for role in roles.values()):
         create = "to create a key, run: openssl rand -hex 32"
         credential = "a key from LoadCredential= cannot be checked until the service is started"
         document.reject("authentication.api_key", f"is missing ({credential}); {create}")
@@ -6667,9 +6707,9 @@ def main() -> int:
             print(f"warning: {warning}", file=sys.stderr)
         print(f"{arguments.config}: ok")
         for key, role in config.roles.items():
-            read_only = ", read-only" if role.is_read_only else ""
+            changes = f", {role.name}, changes [{', '.join(role.changes)}]" if role.name else ""
             pool = f", pool {role.pool}" if role.pool else ""
-            print(f"key {fingerprint(key)}{read_only}{pool}")
+            print(f"key {fingerprint(key)}{', read-only' if role == READ_ONLY else changes}{pool}")
         return 0
     return query_health() if arguments.health else serve(arguments.config)
 

@@ -38,6 +38,13 @@ authentication:
   # Whether /metrics needs an API key: open or key.
   metrics: open
 
+# A role gives its API keys every read, and only the changes (POST and DELETE) whose whole paths it
+# lists; [] allows none. Add a section role_NAME for each role, with letters, digits, - or _ in NAME.
+# With the further setting pool, such as "pool: web", the limits of pool_keys apply as well.
+# role_autoscaler:
+#   keys: ["KEY"]
+#   changes: [/scale/cores, /scale/ram]
+
 # API keys that reach only the members of a resource pool of Proxmox, and that may read and clone
 # containers.clone_only. Their clones join the pool. A nested pool is a pool of its own.
 pool_keys:

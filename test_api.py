@@ -15,7 +15,7 @@ The sections, each of which begins with a comment, come in this order:
     set-up      fixtures, helpers, the released values of the limits
     changes     the commands of each change, scaling, snapshots, clones
     requests    read endpoints, parameters, HTTP, connections, authentication, resource pools,
-                shared volumes, rate limiting
+                roles, shared volumes, rate limiting
     failures    errors of pct, Proxmox HA, the queue, stopping the daemon, operations across a
                 restart, files that are replaced or hang, the health check, clusters
     operation   metrics, logs, the configuration file, the command line, TLS, systemd
@@ -4601,6 +4601,11 @@ def test_an_error_quotes_only_the_operations_of_the_keys_pool(
             {"authentication": {"read_only_keys": [WEB_KEY]}},
         ),
         "an ordinary key is confined": (READ_KEY, False, {"pool_keys": {"db": [READ_KEY]}}),
+        "the key gets a role without that change": (
+            READ_KEY,
+            False,
+            {"role_job": {"keys": [READ_KEY], "changes": ["/scale/cores"]}},
+        ),
     },
 )
 def test_the_keys_role_is_checked_again_when_a_change_begins(
@@ -4750,6 +4755,89 @@ def test_pool_keys_are_redacted(pools):
     assert pools.stop() == 0
     (record,) = pools.host.records.iterdir()
     assert WEB_KEY not in pools.log() + pools.log("access_log") + record.read_text()
+
+
+# Roles: keys that may make only some changes
+
+ROLE_KEY = "role-key-0123456789abcdef"
+SCALING = ["/scale/cores", "/scale/ram"]
+
+
+def role(*changes, **settings):
+    """Return a section of the configuration that gives ROLE_KEY these changes."""
+    return {"role_job": {"keys": [ROLE_KEY], "changes": changes, **settings}}
+
+
+@pytest.mark.parametrize("allowed", CHANGES)
+def test_a_role_allows_its_change_and_refuses_all_others(start, allowed):
+    path = CHANGES[allowed][1]
+    api = start(**role(path))
+    api.host.add(104, running=True, snapshots=["old"])
+    for kind in CHANGES.keys() - {allowed}:
+        error = Mentions(CHANGES[kind][1], "role_job", path)
+        assert_error(change(api, kind, key=ROLE_KEY), 403, "nothing_done", error=error)
+    assert api.host.calls() == []
+    assert change(api, allowed, key=ROLE_KEY).status == 200
+
+
+def test_a_role_without_changes_reads_and_its_refusals_are_logged(start):
+    api = start(**role(), authentication={"metrics": "key"})
+    api.host.add(104)
+    for path in [*(f"{path}?vm_id=104" for path in READS_OF_A_CONTAINER), "/metrics"]:
+        assert api.get(path, key=ROLE_KEY).status == 200, path
+    response = change(api, "destroy", key=ROLE_KEY, headers=ASYNC)
+    assert_error(response, 403, "nothing_done", error=Mentions("role_job", "only reads"))
+    api.wait_for_log(f"/clone/delete vm_id=104 by 127.0.0.1 with key {fingerprint(ROLE_KEY)}")
+    assert api.host.calls() == []
+
+
+def test_a_roles_change_includes_its_own_steps(start):
+    api = start(**role("/clone/create", "/snapshot/rollback"))
+    api.host.add(104, running=True, snapshots=["old"])
+    assert_success(change(api, "clone", key=ROLE_KEY), CLONED, STARTED_CLONE)
+    assert_success(change(api, "rollback", key=ROLE_KEY), ROLLED_BACK)
+    assert (api.host.snapshots(104), api.host.is_running(104)) == (["old"], True)
+
+
+def test_a_role_with_a_pool_has_the_limits_of_both(start_with_pools):
+    api = start_with_pools(**role("/clone/create", pool="web"))
+    assert_error(change(api, "destroy", key=ROLE_KEY), 403, "nothing_done", error=Mentions("role"))
+    response = change(api, "clone", 106, key=ROLE_KEY)
+    assert_error(response, 403, "nothing_done", error=Mentions("pool 'web'"))
+    assert change(api, "clone", key=ROLE_KEY).status == 200
+    assert listed(api, key=ROLE_KEY) == [104, 105]
+
+
+def test_the_restrictions_apply_to_a_role(start):
+    api = start(**role(*SCALING), containers={"protected": [104]})
+    api.host.add(104)
+    assert_error(change(api, "set", key=ROLE_KEY), 403, "nothing_done", error=Mentions("protected"))
+
+
+@table("changes", {"other changes": SCALING, "no changes": []})
+def test_a_retry_gets_its_first_result_after_its_role_was_narrowed(start, changes):
+    api = start(**role("/scale/storage/increase"))
+    api.host.add(104)
+    assert_success(change(api, "resize", key=ROLE_KEY, headers=ONCE), GROWN)
+    reload_with(api, **role(*changes))
+    assert_success(change(api, "resize", key=ROLE_KEY, headers=ONCE), GROWN)
+    assert_error(change(api, "resize", key=ROLE_KEY), 403, "nothing_done")
+    assert api.host.changes() == ["pct resize 104 rootfs +5G"]
+
+
+@table(
+    "key, expected",
+    {
+        "ordinary": (KEY, [404, 405, 400]),
+        "pool": (WEB_KEY, [404, 405, 400]),
+        "role": (ROLE_KEY, [404, 405, 400]),
+        "read-only": (READ_KEY, [403, 403, 403]),
+    },
+)
+def test_the_statuses_of_a_mistaken_change_for_each_kind_of_key(start_with_pools, key, expected):
+    api = start_with_pools(**role(*SCALING), authentication={"read_only_keys": [READ_KEY]})
+    paths = ["/scale/core", "/clone/delete", "/scale/cores"]
+    assert [api.post(path, {"vm_id": 104}, key=key).status for path in paths] == expected
 
 
 # Volumes that two containers mount
@@ -9557,6 +9645,83 @@ def test_a_wrong_pool_key_is_a_configuration_error(check_config, lines, fact):
     assert KEY_B not in result.stderr
 
 
+ROLE = f"role_job:\n  keys: [{KEY_B}]\n  changes: [/scale/cores, /scale/ram]\n"
+
+
+def test_roles_alone_are_a_complete_configuration(check_config):
+    reader = f"role_web-2:\n  keys:\n  - {KEY_A}\n  - {KEY_C}\n  changes:\n  pool: web/blue\n"
+    result = check_config(f"{ROLE}{reader}role_unused:\n")
+    assert (result.returncode, result.stderr) == (0, "")
+    assert result.stdout.splitlines() == [
+        "FILE: ok",
+        f"key {fingerprint(KEY_B)}, role_job, changes [/scale/cores, /scale/ram]",
+        f"key {fingerprint(KEY_A)}, role_web-2, changes [], pool web/blue",
+        f"key {fingerprint(KEY_C)}, role_web-2, changes [], pool web/blue",
+    ]
+
+
+def test_a_role_without_changes_is_no_complete_configuration(check_config):
+    result = check_config(f"role_reader:\n  keys: [{KEY_B}]\n  changes: []\n")
+    assert (refused_lines(result), result.stderr) == ([1], Mentions("api_key is missing"))
+
+
+ALL_CHANGES = [path for _, path, _ in CHANGES.values()]
+
+
+@table(
+    "lines, line, facts",
+    {
+        "mistyped path": (ROLE.replace("/ram", "/memory"), 5, ALL_CHANGES),
+        "prefix": (ROLE.replace("/scale/ram", "/clone"), 5, ALL_CHANGES),
+        "longer path": (ROLE.replace("/scale/ram", "/scale/ram/"), 5, ALL_CHANGES),
+        "wildcard": (ROLE.replace("/ram", "/*"), 5, ALL_CHANGES),
+        "a read": (ROLE.replace("/scale/ram", "/snapshot/list"), 5, ALL_CHANGES),
+        "key as a path": (ROLE.replace("/scale/ram", KEY_B), 5, ALL_CHANGES),
+        "unknown setting": (ROLE + "  pools: web", 6, ["role_job has no such setting"]),
+        "key as a setting": (f"role_job:\n  {KEY_B}: [/scale/ram]", 4, ["no such setting"]),
+        "no name": ("role_:", 3, ["unknown"]),
+        "pool without a value": (ROLE + "  pool:  # web", 6, ["pool needs a value"]),
+        "empty pool": (ROLE + '  pool: ""', 6, ["pool needs a value"]),
+        "list of pools": (ROLE + "  pool: [web]", 6, ["name of a resource pool"]),
+        "no line changes": (ROLE.replace("  changes", "#"), 3, ["changes: []"]),
+        "short key": (ROLE.replace(KEY_B, "KEY"), 4, ["16"]),
+        "also an ordinary key": (f"  api_keys: [{KEY_B}]\n{ROLE}", 5, ["another role"]),
+        "also read-only": (f"  read_only_keys: [{KEY_B}]\n{ROLE}", 5, ["another role"]),
+        "also a pool key": (f"pool_keys:\n  web: [{KEY_B}]\n{ROLE}", 6, ["another role"]),
+        "two equal roles": (ROLE + ROLE.replace("job", "twin"), 7, ["another role"]),
+        "no authentication": (f"  enabled: false\n{ROLE}", 4, ["authentication.enabled"]),
+    },
+)
+def test_a_slip_in_a_role_is_a_configuration_error(check_config, lines, line, facts):
+    result = check_config(MINIMAL_CONFIG + lines)
+    assert (refused_lines(result), result.stderr) == ([line], Mentions(*facts))
+    assert KEY_B not in result.stderr
+
+
+@pytest.mark.parametrize(
+    "setting",
+    ["  api_keys:", "  read_only_keys:", "pool_keys:\n  web:", "role_job:\n  changes:\n  keys:"],
+)
+def test_the_path_of_a_change_is_no_key(setting):
+    def errors(key):
+        document = module.load_yaml(f"{MINIMAL_CONFIG}{setting}\n  - {KEY_B}\n  - {key}\n")
+        module.build_config(document, credential="")
+        return document.errors
+
+    for path in ALL_CHANGES:
+        assert errors(path) == {3 + setting.count("\n"): Mentions("path")}
+    assert errors("/snapshot/create+0123") == {}
+
+
+def test_the_samples_role_is_valid_only_as_a_whole(check_config):
+    sample = (HERE / "lxc_autoscale_api.yaml").read_text().replace("your-secret-api-key", KEY_A)
+    without_heading = sample.replace("#   ", "  ").replace('"KEY"', KEY_B)
+    assert len(refused_lines(check_config(without_heading))) == 2
+    result = check_config(without_heading.replace("# role_", "role_"))
+    assert accepted_keys(result) == [fingerprint(KEY_A), fingerprint(KEY_B)]
+    assert result.stdout == Mentions("role_autoscaler", *SCALING)
+
+
 def test_the_help_option(cli):
     result = cli("--help")
     options = Mentions("--config", "--check-config", "--health", "--version")
@@ -12036,6 +12201,22 @@ def test_the_manuals_loops_scale_only_without_a_lock(api, tmp_path, path, lock, 
 
 
 @needs("curl", "jq")
+def test_the_manuals_role_runs_the_loops_for_cores_and_memory_and_no_more(api, tmp_path):
+    (section,) = recipe("security", "Roles", "yaml")
+    write_file(api.config_path, api.config_path.read_text() + fill_in(section, KEY=ROLE_KEY))
+    api.reload()
+    api.wait_for_log(" INFO reloaded ")
+    api.host.add(104, running=True, snapshots=[f"myjob_{number}" for number in range(4)])
+    api.host.report_container(104, cpu=0.9, maxdisk=8 * GIB, disk=7 * GIB)
+    set_cgroup(api.host, current=1900 * MIB, stat=f"anon {1900 * MIB}\nfile 0\nshmem 0")
+    for path in *SCALING, "/scale/storage/increase":
+        printed = run_manual_script(api, tmp_path, rounds=1, key=ROLE_KEY, path=path)
+        assert printed == Mentions("cannot use /snapshot/delete")
+    assert printed == Mentions("cannot use /scale/storage/increase")
+    assert api.host.changes() == ["pct set 104 --cores 3", "pct set 104 --memory 2560"]
+
+
+@needs("curl", "jq")
 def test_the_manuals_pruning_keeps_the_newest_three_and_other_snapshots(api, tmp_path):
     api.host.add(104)
     foreign = ["by_hand", "auto_1", "auto_2", "auto_3", "auto_4"]
@@ -12148,12 +12329,14 @@ TONIGHT = "api_nightly_2001-01-09"
 @pytest.fixture
 def run_nightly_job(api, tmp_path):
     """Set the manual's job up for two containers, each with a foreign and eight own snapshots."""
+    (changes,) = re.findall(r"`changes: \[(.*)\]`", read_page("snapshots"))
+    reload_with(api, **role(*changes.split(", ")))
     for vm_id in 104, 106:
         api.host.add(vm_id)
         for second, name in enumerate(["auto_1", *NIGHTLY], 1):
             api.host.append_to_config(vm_id, "", f"[{name}]", f"snaptime: {second}")
     link_commands(tmp_path, ["bash"])
-    (tmp_path / "header").write_text(f"X-API-Key: {KEY}\n")
+    (tmp_path / "header").write_text(f"X-API-Key: {ROLE_KEY}\n")
     (script,) = recipe("snapshots", "A nightly job", "bash")
     script = fill_in(script, FIRST_ID=104, SECOND_ID=106).replace("/root/lxc-nightly", ".")
     command = shlex.join(["bash", "-c", "date() { echo 2001-01-09; }\n" + script])
