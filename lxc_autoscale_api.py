@@ -5466,9 +5466,7 @@ A container may have 100 unfinished changes. A queued change is cancelled if its
 or half-closes, and gets 409 or 503 after 60 s; with respond-async, it may wait for an hour. Each
 API key has its own idempotency keys, which last as long as their changes are in /operations.
 Each resource pool has its own history, so its clients cannot push out others' idempotency keys.
-Idempotency keys are lost if their record is unreadable, or if you upgrade this daemon from version
-1.4.0 or earlier. A downgrade to 1.5.0 can also lose them. Let clients finish their retries before
-such an upgrade or downgrade.
+An idempotency key is lost if its record is unreadable.
 
 Clones, snapshots, rollbacks and deletions share three quarters of `proxmox.max_commands`. If that
 many hang, the next such change gets 503. Hanging commands delay a start, stop or scaling request by

@@ -39,8 +39,8 @@ authentication:
   metrics: open
 
 # A role gives its API keys every read, and only the changes (POST and DELETE) whose whole paths it
-# lists; [] allows none. Add a section role_NAME for each role, with letters, digits, - or _ in NAME.
-# With the further setting pool, such as "pool: web", the limits of pool_keys apply as well.
+# lists; [] allows none. Each role is a section role_NAME, where NAME has letters, digits, - or _.
+# If you add a setting such as pool: web, the limits of pool_keys apply as well.
 # role_autoscaler:
 #   keys: ["KEY"]
 #   changes: [/scale/cores, /scale/ram]

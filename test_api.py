@@ -12003,7 +12003,7 @@ def run_in_shell(api, directory, script, **variables):
 def run_manual_retry(api, directory, options="", change_id="scale-out-17"):
     """Run the manual's command for a safe retry, and return what it prints."""
     _, command = recipe("errors", "Safe retries in a script")
-    script = f"{definitions()}{command.strip()} {options}"
+    script = f"{definitions()}{fill_in(command, ID=104).strip()} {options}"
     return run_in_shell(api, directory, script, CHANGE_ID=change_id).stdout
 
 
@@ -12052,7 +12052,7 @@ def run_manual_script(
 ):
     """Run the manual's loop for a path for so many rounds, and then its command for pruning."""
     loops = [block for block in code_blocks(read_page("scaling")) if "while sleep" in block]
-    (loop,) = [block for block in loops if f"$URL{path}" in block]
+    (loop,) = [fill_in(block, ID=104) for block in loops if f"$URL{path}" in block]
     pruning = pruning_command()
     count = f"sleep() {{ round=$((round + 1)); {each_round}; [ $round -le {rounds} ]; }}\n"
     result = run_in_shell(api, directory, count + definitions() + loop + pruning, KEY=key)
@@ -12259,20 +12259,29 @@ def test_the_manuals_pruning_follows_its_id_and_prefix(api, tmp_path):
 def test_no_example_names_its_container_twice():
     blocks = [block for page in PAGES for block in code_blocks(page.read_text())]
     assert [block for block in blocks if block.count("104") > 1] == []
+    loops = [block for block in blocks if "while sleep" in block]
+    assert [re.findall(r"\bID\b", loop) for loop in loops] == [["ID"]] * 3
+
+
+def test_no_block_sends_a_request_for_a_container_that_the_reader_has_not_named():
+    blocks = [block for page in PAGES for block in code_blocks(page.read_text())]
+    assert [block for block in blocks if re.search(r'\b(vm_)?id(=|": *)"?\d', block)] == []
 
 
 def fill_in(script, **placeholders):
     return re.sub(r"\w+", lambda word: str(placeholders.get(word[0], word[0])), script)
 
 
-@needs("curl")
+@needs("curl", "jq")
 def test_the_manuals_requests_get_400_until_their_placeholders_are_filled_in(api, tmp_path):
     api.host.add(104)
     blocks = [block for page in PAGES for block in code_blocks(page.read_text())]
-    script = "".join(block for block in blocks if re.search(r'vm_id(=|": )(CLONE_)?ID', block))
-    only_codes = definitions().replace("-sS", "-s -o /dev/null -w '%{http_code} '")
-    printed = run_in_shell(api, tmp_path, "sleep() { :; }\n" + only_codes + script).stdout
-    assert re.findall(r"\d+", printed) == ["400"] * 14
+    sleep_once = 'sleep() { [ -z "$slept" ] && slept=yes; }\n'
+    for block in blocks:
+        if re.search(r'vm_id(=|": )(CLONE_)?ID', block):
+            run_in_shell(api, tmp_path, sleep_once + definitions() + block, CHANGE_ID="once")
+    assert api.stop() == 0
+    assert re.findall(r" /\S+ (\d+) ", api.log("access_log")) == ["400"] * 22
     assert api.host.changes() == []
 
 
@@ -12396,6 +12405,16 @@ def test_the_nightly_job_names_the_container_in_each_warning(api, run_nightly_jo
     assert api.host.snapshots(106) == ["auto_1", *NIGHTLY[2:], TONIGHT]
 
 
+@needs("curl", "jq")
+def test_ending_the_nightly_job_spares_the_snapshots_of_another_job(api, tmp_path):
+    other = [f"myjob_{number}" for number in range(5)]
+    api.host.add(104, snapshots=[*NIGHTLY, *other])
+    (line,) = re.findall(r"`(id=ID .*)` in place of its first line", read_page("snapshots"))
+    _, rest = pruning_command().split("\n", 1)
+    run_in_shell(api, tmp_path, f"{definitions()}{fill_in(line, ID=104)}\n{rest}")
+    assert api.host.snapshots(104) == [NIGHTLY[-1], *other]
+
+
 @needs("bash", "curl", "jq")
 def test_the_nightly_job_fails_if_the_daemon_is_down(api, run_nightly_job):
     api.stop()
@@ -12407,7 +12426,7 @@ def test_the_nightly_job_fails_if_the_daemon_is_down(api, run_nightly_job):
 def test_the_manuals_clone_is_made_once_and_started_with_its_own_address(api, tmp_path):
     api.host.add(104, **STATIC)
     key, clone, power_on = recipe("clones", "Clone a running container with a static address")
-    power_on = fill_in(power_on, CLONE_ID=9120)
+    clone, power_on = fill_in(clone, ID=104), fill_in(power_on, CLONE_ID=9120)
     script = "sleep() { :; }\n" + definitions() + key + clone + clone + power_on
     first, again, started = map(json.loads, run_in_shell(api, tmp_path, script).stdout.splitlines())
     assert first["data"] == {"vm_id": 9120, "started": False}
@@ -12423,7 +12442,8 @@ def test_the_manual_starts_nothing_after_a_failed_clone(api, tmp_path, vm_ids):
     api.host.add_many(vm_ids)
     api.host.inject("set", 9120, stderr="unable to write the configuration\n")
     steps = recipe("clones", "Clone a running container with a static address")
-    result = run_in_shell(api, tmp_path, "sleep() { :; }\n" + definitions() + "".join(steps))
+    script = fill_in("".join(steps), ID=104)
+    result = run_in_shell(api, tmp_path, "sleep() { :; }\n" + definitions() + script)
     assert [json.loads(line)["status"] for line in result.stdout.splitlines()] == ["error"] * 2
     assert (api.host.exists(9120), api.host.is_running(9120)) == (True, False)
 
@@ -12453,6 +12473,7 @@ def test_the_manual_finds_a_request_that_has_timed_out(start, tmp_path):
     api = start(proxmox={"change_timeout_seconds": 1})
     api.host.add(104)
     (listing,) = recipe("errors", "My request timed out")
+    listing = fill_in(listing, ID=104)
 
     def find():
         (row,) = json.loads(run_in_shell(api, tmp_path, definitions() + listing).stdout)
@@ -12467,7 +12488,7 @@ def test_the_manual_finds_a_request_that_has_timed_out(start, tmp_path):
 @needs("curl", "jq")
 def test_the_manual_grows_the_demos_mount_point_exactly_once(demo):
     def shell(step):
-        script = (definitions() + step).replace("127.0.0.1:5001", demo.address)
+        script = (definitions() + fill_in(step, ID=106)).replace("127.0.0.1:5001", demo.address)
         return json.loads(demo.shell(script))
 
     read, grow = recipe("scaling", "Grow a mount point exactly once")
