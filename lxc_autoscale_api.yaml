@@ -38,9 +38,9 @@ authentication:
   # Whether /metrics needs an API key: open or key.
   metrics: open
 
-# A role gives its API keys every read, and only the changes (POST and DELETE) whose whole paths it
-# lists; [] allows none. Each role is a section role_NAME, where NAME has letters, digits, - or _.
-# If you add a setting such as pool: web, the limits of pool_keys apply as well.
+# The API keys of a role may read everything, but make only the changes (POST and DELETE) whose whole
+# paths it lists; [] allows none. Each role is a section role_NAME, where NAME has letters, digits,
+# - or _. If you add a setting such as pool: web, the limits of pool_keys apply as well.
 # role_autoscaler:
 #   keys: ["KEY"]
 #   changes: [/scale/cores, /scale/ram]
