@@ -6081,7 +6081,7 @@ class Config:
     containers: ContainersConfig = ContainersConfig()
     proxmox: ProxmoxConfig = ProxmoxConfig()
     # The dataclasses above are sections of the file. The rest is derived from it.
-    roles: dict[str, Role] = field(default_factory=dict)  # by API key, for every key in the file
+    roles: dict[str, Role] = field(default_factory=dict)  # by API key
     tls: ssl.SSLContext | None = None
     warnings: tuple[str, ...] = ()  # about what is valid, but probably not intended
 
