@@ -6706,8 +6706,9 @@ def main() -> int:
         print(f"{arguments.config}: ok")
         for key, role in config.roles.items():
             changes = f", {role.name}, changes [{', '.join(role.changes)}]" if role.name else ""
+            rights = ", read-only" if role == READ_ONLY else changes
             pool = f", pool {role.pool}" if role.pool else ""
-            print(f"key {fingerprint(key)}{', read-only' if role == READ_ONLY else changes}{pool}")
+            print(f"key {fingerprint(key)}{rights}{pool}")
         return 0
     return query_health() if arguments.health else serve(arguments.config)
 
