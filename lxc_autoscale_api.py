@@ -222,7 +222,8 @@ UNKNOWN: Final = "unknown"  # it may have been done, or may still go on
 def check_change(route: Endpoint, parameters: JSON) -> None:
     """Refuse a change that the `containers` section of the configuration forbids.
 
-    Every change passes here on its arrival, and again when its turn comes.
+    Every change passes here on its arrival, and again when its turn comes. Only max_disk_gb is
+    left to `grow_disk`, which knows the disk's size.
     """
     rules = config.containers
     for name in "vm_id", "new_vm_id":
@@ -403,7 +404,9 @@ def grow_disk(
     """Grow a container's disk by disk_size GB.
 
     With `current_size` (0 means none), a repeated request gets 409 once the disk has grown.
-    Adding more than the storage has free succeeds with a warning, except on thick LVM.
+    A growth beyond `containers.max_disk_gb` gets 400. On LVM-thin, a growth itself takes about a
+    sixtieth of the added size, and gets 409 if the pool is known to have less free space than that.
+    Otherwise, adding more than the storage has free succeeds with a warning, except on thick LVM.
 
     The errors `disk is already at specified size` and `unable to shrink disk size` mean that the
     disk is larger than its `size=`. If you grew it while a `rootfs` change was pending, run
@@ -421,6 +424,11 @@ def grow_disk(
     if current_size not in (0, now):
         raise ApiError(409, f"The size of {disk} of VM {vm_id} is {now} GB, not {current_size}")
     wanted = before + disk_size * GIB
+    limit = config.containers.max_disk_gb
+    if limit and wanted > limit * GIB:
+        sizes = f"{disk} of VM {vm_id} has {now} GB, and may have at most {limit} GB"
+        raise ApiError(400, f"Invalid disk_size: {sizes} (containers.max_disk_gb)")
+    warnings = check_room_to_grow(change.node, change.ct.conf.disks[disk], disk_size)
     new_size = f"+{disk_size}G"
     if current_size:  # an absolute size: a repeated request cannot grow it twice
         new_size = f"{wanted // 1024}K" if wanted % GIB else f"{wanted // GIB}G"
@@ -431,13 +439,34 @@ def grow_disk(
     if disk == "rootfs" and disk in pending:
         cause = f"A pending change of rootfs restores the old size= at the next start of VM {vm_id}"
         change.warn(f"{cause}; after that start, run: pct rescan --vmid {vm_id}")
-    with suppress(ApiError):  # the disk has grown, so a failed check is no error
-        storage = storages().get(change.ct.conf.disks[disk].storage or "")
-        if storage and storage.kind != "lvm":  # thick LVM has reserved the new size
-            free = fetch_free_space_or_report(change.node, storage)
-            if free is not None and free < disk_size * GIB:
-                left = f"storage '{storage.name}' has only {in_unit(free, GIB)} GB left"
-                change.warn(f"The disk has grown by {disk_size} GB, but {left}")
+    change.warnings += warnings  # they apply only once the disk has grown
+
+
+def check_room_to_grow(node: Node, disk: Disk, added_gb: int) -> list[str]:
+    """Refuse a growth that would itself fill a thin pool; return a warning for an overbooking."""
+    try:
+        storage = storages().get(disk.storage or "")
+        if not storage or storage.kind == "lvm":  # thick LVM reserves the new size, or refuses
+            return []
+        try:
+            free = fetch_free_space_or_report(node, storage)
+        except ApiError:  # lvs has timed out, or could not be started
+            free = reported_free_space(node, storage.name)
+    except ApiError:
+        return []  # the free space is unknown, which is no reason to refuse
+    if free is None or free >= added_gb * GIB:
+        return []
+    shortage = f"storage '{storage.name}' has only {in_unit(free, GIB)} GB left"
+    if storage.kind == "lvmthin":
+        # ext4 writes inode tables of 1.6 % of the added size, mostly after pct has succeeded.
+        cost = added_gb * GIB / 60
+        shortage += f", and the growth itself takes {in_unit(cost, GIB)} GB for inode tables"
+        if free == 0:
+            shortage += f"; run lvs on node '{node.name}' to see whether the pool's data or"
+            shortage += " metadata is full, or the pool has failed"
+        if cost > free:
+            raise ApiError(409, f"The disk cannot grow by {added_gb} GB: {shortage}")
+    return [f"The disk has grown by {added_gb} GB, but {shortage}"]
 
 
 def verify_resize(change: Change, disk: str, wanted: int, step: Step) -> str | None:
@@ -3133,6 +3162,7 @@ def show_config(vm_id: int) -> Success[ContainerConfig]:
     max_cores, max_memory = config.containers.max_cores, config.containers.max_memory_mb * MIB
     max_cores = min(max_cores, cpus_of(ct.node) or max_cores)
     max_memory = min(max_memory, memory_of(ct.node) or max_memory)
+    max_disk = config.containers.max_disk_gb
     row = ContainerConfig(
         vm_id=vm_id,
         lxc_id=vm_id,
@@ -3144,7 +3174,7 @@ def show_config(vm_id: int) -> Success[ContainerConfig]:
         limits=Limits(
             cores=Range(min=1, max=max_cores),
             memory_mb=Range(min=64, max=max_memory // MIB),
-            disk_gb=Minimum(min=size),
+            disk_gb=Minimum(min=size, max=max(max_disk, size or 0) if max_disk else None),
         ),
         mountpoints=[
             MountPoint(
@@ -5344,8 +5374,9 @@ class Range(TypedDict):
     max: int
 
 
-class Minimum(TypedDict):
+class Minimum(TypedDict):  # generated clients depend on this name
     min: Optional[Gigabytes]
+    max: Optional[Gigabytes]
 
 
 class Limits(TypedDict):
@@ -6036,6 +6067,7 @@ class ContainersConfig:
     clone_only: tuple[int, ...] = setting((), CONTAINER_ID)
     max_cores: int = setting(128, PARAMETERS["cores"])
     max_memory_mb: int = setting(1048576, PARAMETERS["memory"])
+    max_disk_gb: int = setting(0, integer(0, 1048576, "GB; 0 means no limit"))
 
 
 @dataclass(frozen=True)

@@ -84,6 +84,8 @@ containers:
   max_cores: 128
   # Maximum memory, and maximum swap, that a request may set, in MB.
   max_memory_mb: 1048576
+  # Maximum size to which a request may grow a root disk or a mount point, in GB. 0 means no limit.
+  max_disk_gb: 0
 
 proxmox:
   # Mount point of Proxmox's cluster file system.

@@ -1283,7 +1283,7 @@ def test_a_template_is_not_grown(api):
 
 @table(
     "percent, warnings",
-    {"room": (94.8, []), "no room": (95, [Mentions("local-lvm", "4.9 GB", "5 GB")])},
+    {"room": (94.8, []), "no room": (95, [Mentions("local-lvm", "4.9 GB", "5 GB", "0.08 GB")])},
 )
 def test_growing_by_more_than_the_thin_pool_has_left_is_a_warning(api, percent, warnings):
     api.host.add(104)
@@ -1328,6 +1328,134 @@ def test_a_resize_succeeds_if_its_storage_cannot_be_asked(api, storage, tool):
     api.host.add(104, rootfs=f"{storage}:vm-104-disk-0,size=8G")
     (api.host.directory / "bin" / tool).unlink()
     assert_success(change(api, "resize"), GROWN)
+
+
+@on_both_nodes
+@table("running", {"running": True, "stopped": False})
+@table(
+    "disk, storage, pool",
+    {"root": ("rootfs", "local-lvm", "pve/data"), "mount point": ("mp0", "second", "other/more")},
+)
+def test_a_growth_that_would_fill_its_thin_pool_is_refused(
+    cluster, node, running, disk, storage, pool
+):
+    cluster.host.add(104, node=node, running=running, mp0="second:vm-104-disk-1,mp=/srv,size=8G")
+    cluster.host.fill_pool(pool, 60, node=node)
+    error = Mentions(storage, "4096 GB", "68.27 GB", "39.9 GB")
+    response = change(cluster, "resize", disk=disk, disk_size=4096)
+    assert_error(response, 409, "nothing_done", error=error)
+    assert "lvs" not in response.body["error"]
+    assert cluster.host.changes() == []
+
+    assert_success(change(cluster, "resize", disk=disk), GROWN)
+    assert [(call.node, call.argv[-1]) for call in cluster.host.calls("lvs")] == [(node, pool)] * 2
+
+
+@table(
+    "state",
+    {
+        "data full": {"data_percent": 100},
+        "metadata full": {"data_percent": 40, "metadata_percent": 99.9},
+        "failed": {"data_percent": 40, "health": "F"},
+    },
+)
+def test_a_growth_on_an_unusable_thin_pool_can_be_repeated_once_there_is_room(api, state):
+    api.host.add(104)
+    api.host.fill_pool("pve/data", **state)
+    error = Mentions("local-lvm", "0 GB left", "run lvs on node 'proxmox'")
+    assert_error(change(api, "resize", headers=ONCE), 409, "nothing_done", error=error)
+    api.host.fill_pool("pve/data", 40)
+    api.host.report_storage("local-lvm", **FULL_STORAGE)
+    assert_success(change(api, "resize", headers=ONCE), GROWN)
+    assert api.host.changes() == ["pct resize 104 rootfs +5G"]
+
+
+@pytest.mark.parametrize("fault", ["fails", "cannot start", "hangs"])
+def test_without_an_answer_from_lvs_a_growth_goes_by_the_report(start, fault):
+    api = start(proxmox={"read_timeout_seconds": 1})
+    api.host.add(104)
+    api.host.report_storage("local-lvm", 100 * GIB, 99 * GIB)
+    if fault == "fails":
+        api.host.inject("lvs", "all", **LVS_FAILS)
+    elif fault == "hangs":
+        make_hang(api.host.directory / "state/pool.proxmox.pve.data")
+    else:
+        (api.host.directory / "bin/lvs").unlink()
+    response = change(api, "resize", disk_size=61)
+    assert_error(response, 409, "nothing_done", error=Mentions("1 GB left"))
+    assert change(api, "resize", disk_size=60).status == 200
+    assert api.host.changes() == ["pct resize 104 rootfs +60G"]
+
+
+@pytest.mark.parametrize("storage", ["local-zfs", "nas", "btrfs", "ceph"])
+def test_a_growth_on_another_kind_of_full_storage_is_only_a_warning(api, storage):
+    api.host.add(104, rootfs=f"{storage}:vm-104-disk-0,size=8G")
+    for tool in "df", "zfs":
+        (api.host.directory / "bin" / tool).unlink()
+    api.host.report_storage(storage, **FULL_STORAGE)
+    assert_success(change(api, "resize"), GROWN, warned([Matches(".* has only 0 GB left")]))
+
+
+def test_a_growth_goes_on_if_the_list_of_storages_cannot_be_read(api):
+    api.host.add(104)
+    (api.host.pve / "storage.cfg").unlink()
+    (api.host.pve / "storage.cfg").mkdir()
+    assert_success(change(api, "resize"), GROWN)
+
+
+def test_a_failed_growth_has_no_warning_of_an_overbooking(api):
+    api.host.add(104)
+    api.host.fill_pool("pve/data", 99)
+    api.host.inject("resize", 104, stderr="an unknown error\n")
+    response = change(api, "resize")
+    assert_error(response, 500, "incomplete", details=Mentions("an unknown error"))
+    assert "has grown" not in response.body["details"]
+
+
+@table(
+    "disk, size, is_allowed",
+    {
+        "up to the maximum": ("mp0", "8G", True),
+        "a megabyte beyond it": ("mp0", "8193M", False),
+        "already beyond it": ("mp0", "20G", False),
+        "only another disk is beyond it": ("rootfs", "20G", True),
+    },
+)
+def test_max_disk_gb_limits_the_size_of_each_disk(start, disk, size, is_allowed):
+    api = start(containers={"max_disk_gb": 13})
+    api.host.add(104, mp0=f"local-zfs:subvol-104-disk-1,mp=/srv,size={size}")
+    response = change(api, "resize", disk=disk)
+    if is_allowed:
+        assert_success(response, GROWN)
+    else:
+        assert_error(response, 400, "nothing_done", error=Mentions("containers.max_disk_gb", 13))
+        assert api.host.calls() == []
+
+
+def test_max_disk_gb_is_checked_at_a_growths_turn_and_after_current_size(api):
+    api.host.add(104)
+    with api.host.hold("set", 104):
+        assert change(api, "set", headers=ASYNC).status == 202
+        for size in 8, 8, 0:
+            assert change(api, "resize", current_size=size, headers=ASYNC).status == 202
+        reload_with(api, containers={"max_disk_gb": 13})
+    too_large, repeated, *_ = wait_for_states(api, ["failed", "failed", "done", "done"])
+    assert (repeated["status"], too_large["status"]) == (409, 400)
+    assert api.host.changes()[1:] == ["pct resize 104 rootfs 13G"]
+
+
+@table(
+    "option, limits",
+    {
+        "smaller": (",size=8G", {"min": 8, "max": 13}),
+        "larger": (",size=13824M", {"min": 13.5, "max": 13.5}),
+        "no size": ("", {"min": None, "max": 13}),
+    },
+)
+def test_the_limits_of_a_disk_show_max_disk_gb_or_its_larger_size(start, option, limits):
+    api = start(containers={"max_disk_gb": 13})
+    api.host.add(104, rootfs=f"local-lvm:vm-104-disk-0{option}")
+    assert get_data(api, "/resource/vm/config?vm_id=104")["limits"]["disk_gb"] == limits
 
 
 def test_a_resize_that_exits_0_without_growing_the_volume_is_an_error(api):
@@ -3573,7 +3701,7 @@ def test_the_configuration_of_a_container(api):
         "limits": {
             "cores": {"min": 1, "max": min(128, os.cpu_count())},
             "memory_mb": {"min": 64, "max": 16000},
-            "disk_gb": {"min": 8},
+            "disk_gb": {"min": 8, "max": None},
         },
         "mountpoints": [
             {"disk": "mp1", "path": "/mnt", "size_gb": None, "volume": "/srv"},
@@ -4451,7 +4579,7 @@ def test_the_limits_for_scaling_are_the_lower_of_configuration_and_node(start):
         assert get_data(api, f"/resource/vm/config?vm_id={vm_id}")["limits"] == {
             "cores": {"min": 1, "max": cores},
             "memory_mb": {"min": 64, "max": memory},
-            "disk_gb": {"min": 8},
+            "disk_gb": {"min": 8, "max": None},
         }
 
 
@@ -8932,6 +9060,7 @@ def test_requests_and_commands_are_counted(start):
     }
     assert samples_of(api, "api_commands_") == {
         'api_commands_total{command="pct set",result="ok"}': 2,
+        'api_commands_total{command="lvs",result="ok"}': 1,
         'api_commands_total{command="pct resize",result="failed"}': 1,
         "api_commands_in_progress": 0,
         "api_commands_waiting": 0,
