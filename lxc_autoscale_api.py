@@ -6195,11 +6195,17 @@ def build_config(document: Document, credential: str) -> Config:
     for name, defaults in (SECTIONS | dict.fromkeys(role_names, RoleConfig())).items():
         sections[name] = build_section(document, name, defaults)
         known |= {name, *(f"{name}.{declared.name}" for declared in fields(defaults))}
-    for name in document.lines.keys() - known:
-        section = name.partition(".")[0]  # an unknown name may be an API key, so it is not shown
-        error = f"{section} has no such setting" if section in known else "the section is unknown"
-        advice = "the sample lxc_autoscale_api.yaml lists all settings"
-        document.errors.setdefault(document.lines[name], f"{error}; {advice}")
+    for name in document.lines.keys() - known:  # an unknown name may be a key, so it is not shown
+        section = name.partition(".")[0]
+        if name not in document.values:  # a heading
+            names = ", ".join([*SECTIONS, "pool_keys", "role_NAME"])
+            error = f"the section is unknown (the sections are {names}); {INDENT_A_SETTING}"
+        elif section in sections:
+            names = ", ".join(declared.name for declared in fields(sections[section]))
+            error = f"{section} has no such setting (its settings are {names})"
+        else:
+            continue  # the error is at its section's heading
+        document.errors.setdefault(document.lines[name], error)
 
     role_sections = {name: sections.pop(name) for name in role_names}
     new = Config(**sections, roles=build_roles(document, sections["authentication"], role_sections))
@@ -6340,6 +6346,7 @@ PLAIN_IN_BRACKETS = re.compile(
 EXPECTED_VALUE = "expected a string or a [list, of, strings]; the value may need quotes"
 ONE_LINE = "a [list] must be on the same line as its key, or have a line `- item` for each item"
 HAS_A_VALUE = "this list item belongs to no setting; the one above already has a value, such as []"
+INDENT_A_SETTING = "a setting must be indented below its section"
 YAML_KEY = re.compile(r"""(\w[\w./-]*|"[^"\\]+"|'[^']+') *:(?= |$)""", re.ASCII)
 HEX = "[0-9A-Fa-f]"
 YAML_ESCAPE = re.compile(rf"\\(?:x({HEX}{{2}})|u({HEX}{{4}})|U({HEX}{{8}})|(.))")
@@ -6447,7 +6454,7 @@ def load_yaml(text: str) -> Document:
                         f"this section may appear only once, and is already in line {first}"
                     )
                 if value is not None:
-                    raise ValueError("expected a section, with its settings indented below it")
+                    raise ValueError(f"expected a section, which has no value; {INDENT_A_SETTING}")
             elif indent < section_indent or key_indent not in (None, indent):
                 raise ValueError("the indentation matches no line above")
             elif name in document.lines:

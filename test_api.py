@@ -9387,7 +9387,7 @@ proxmox:
     {
         "a setting": (f"  {KEY_B}: web", [3], "authentication has no such setting"),
         "a repeated setting": (f"pool_keys:\n  {KEY_B}:\n  {KEY_B}:", [5], "twice"),
-        "a section": (f"{KEY_B}:\n  pool: web", [3, 4], "section is unknown"),
+        "a section": (f"{KEY_B}:\n  pool: web", [3], "section is unknown"),
         "a section with a value": (f"{KEY_B}: web", [3], "expected a section"),
         "a repeated section": (f"{KEY_B}:\n{KEY_B}:", [3, 4], "only once"),
     },
@@ -9396,6 +9396,23 @@ def test_a_key_in_place_of_a_name_is_not_printed(check_config, lines, wrong, fac
     result = check_config(MINIMAL_CONFIG + lines)
     assert (refused_lines(result), result.stderr) == (wrong, Mentions(fact))
     assert KEY_B not in result.stderr
+
+
+@table(
+    "lines, line, facts",
+    {
+        "a setting": ("containers:\n  max_disk: 8", 4, ["protected, allowed", "max_disk_gb"]),
+        "a setting with a dot": ("server:\n  tls.key: /key", 4, ["tls_key"]),
+        "a setting of a role": ("role_job:\n  allowed: [104]", 4, ["keys, changes, pool"]),
+        "a section": ("sever:\n  port: 1", 3, [*module.SECTIONS, "pool_keys", "role_NAME"]),
+        "a section with a dot": ("role_a.b:\n  changes: []", 3, ["section is unknown"]),
+        "no indentation": ("containers:\nprotected: [100]\n  allowed: []", 4, ["must be indented"]),
+        "nor a value": ("containers:\nprotected:\n  allowed: []", 4, ["must be indented"]),
+    },
+)
+def test_a_wrong_name_is_one_error_that_says_what_is_right(check_config, lines, line, facts):
+    result = check_config(MINIMAL_CONFIG + lines)
+    assert (refused_lines(result), result.stderr) == ([line], Mentions(*facts))
 
 
 @table(
