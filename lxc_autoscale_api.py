@@ -85,7 +85,7 @@ from typing import (
 )
 from urllib.parse import parse_qsl, unquote
 
-VERSION = "1.7.0"
+VERSION = "1.8.0"
 CONFIG_PATH = "/etc/lxc_autoscale_ml/lxc_autoscale_api.yaml"
 SAMPLE_KEY = "your-secret-api-key"
 
@@ -4931,6 +4931,13 @@ def confine(key: str, route: Endpoint, parameters: JSON, pending: Sequence[Opera
     if route.method in CHANGE_METHODS and route.path not in role.changes:
         allows = f"{role.name} allows only {', '.join(['reads', *role.changes])}"
         raise ApiError(403, f"This API key cannot use {route.path}: {allows}")
+    if route.method in CHANGE_METHODS and role.vm_ids:
+        listed = f"This API key may change only the containers in {role.name}.vm_ids"
+        for name in "vm_id", "new_vm_id":
+            if name in parameters and parameters[name] not in role.vm_ids:
+                raise ApiError(403, f"{listed}, which does not list VM {parameters[name]}")
+        if "new_vm_id" in route.parameters and "new_vm_id" not in parameters:
+            raise ApiError(403, f"{listed}; send a new_vm_id from that list")
     if not role.pool or route.for_pool_keys == "all":
         return {}
     confined = f"This API key is confined to pool '{role.pool}'"
@@ -4946,7 +4953,7 @@ def confine(key: str, route: Endpoint, parameters: JSON, pending: Sequence[Opera
 
     vm_id, new_id = parameters["vm_id"], parameters.get("new_vm_id")
     is_coming = any(each.clone_id == vm_id and each.pool == role.pool for each in pending)
-    reads_or_clones = route.method == "GET" or route.path == "/clone/create"
+    reads_or_clones = route.method == "GET" or route.call is clone
     is_source = reads_or_clones and vm_id in config.containers.clone_only
     if pools.by_id.get(vm_id) != role.pool and not is_coming and not is_source:
         if vm_id not in guests():
@@ -5489,9 +5496,10 @@ DELETE may have its parameters in a JSON body. HEAD and OPTIONS work too. `lxc_i
 for `new_vm_name`, in which _ becomes -.
 
 An API key may be read-only, or have a role that lists the changes that it may request. A listed
-change includes its own steps, such as the start of a clone. A key may also be confined to a
-resource pool, with or without a role. Such a pool key reaches only the containers in its pool and
-sees only its pool's operations, and its clones join the pool.
+change includes its own steps, such as the start of a clone. A role may also list the containers
+that it may change; a clone then needs both `vm_id` and `new_vm_id` from that list. A key may also
+be confined to a resource pool, with or without a role. Such a pool key reaches only the containers
+in its pool and sees only its pool's operations, and its clones join the pool.
 
 A container may have 100 unfinished changes. A queued change is cancelled if its client disconnects
 or half-closes, and gets 409 or 503 after 60 s; with respond-async, it may wait for an hour. Each
@@ -6089,6 +6097,8 @@ class RoleConfig:
     keys: tuple[str, ...] = setting((), API_KEY)
     changes: tuple[str, ...] = setting((), CHANGE_PATH)
     pool: str = setting("", PARAMETERS["pool"])
+    # Not `allowed`: that means all if it is empty, and could fall into `containers`.
+    vm_ids: tuple[int, ...] = setting((), CONTAINER_ID)
 
 
 class Role(NamedTuple):
@@ -6097,6 +6107,7 @@ class Role(NamedTuple):
     name: str = ""  # of the section or setting that limits its changes
     changes: tuple[str, ...] = CHANGE_PATHS
     pool: str = ""  # to which it is confined
+    vm_ids: tuple[int, ...] = ()  # if there are any, it may change only these containers
 
 
 READ_ONLY = Role("authentication.read_only_keys", changes=())
@@ -6231,8 +6242,9 @@ def check_role(document: Document, name: str, role: RoleConfig, is_enforced: boo
     # It would inherit the next role's list if that role's heading and keys were commented out.
     if role.keys and f"{name}.changes" not in document.values:
         document.reject(name, "needs the setting changes; write `changes: []` to allow only reads")
-    if f"{name}.pool" in document.values and not role.pool:
-        document.reject(f"{name}.pool", "needs a value; remove it only to allow all containers")
+    for limit, value in (f"{name}.pool", role.pool), (f"{name}.vm_ids", role.vm_ids):
+        if limit in document.values and not value:
+            document.reject(limit, "needs a value; remove it only to allow all containers")
 
 
 def build_roles(
@@ -6253,7 +6265,7 @@ def build_roles(
                 document.reject(name, "confines nobody while authentication.enabled is false")
     for name, given in role_sections.items():
         check_role(document, name, given, settings.enabled)
-        lists[f"{name}.keys"] = Role(name, given.changes, given.pool), given.keys
+        lists[f"{name}.keys"] = Role(name, given.changes, given.pool, given.vm_ids), given.keys
     roles: dict[str, Role] = {}
     for name, (role, keys) in lists.items():
         for key in filter(None, keys):
@@ -6747,7 +6759,8 @@ def main() -> int:
             changes = f", {role.name}, changes [{', '.join(role.changes)}]" if role.name else ""
             rights = ", read-only" if role == READ_ONLY else changes
             pool = f", pool {role.pool}" if role.pool else ""
-            print(f"key {fingerprint(key)}{rights}{pool}")
+            vm_ids = f", vm_ids {list(role.vm_ids)}" if role.vm_ids else ""
+            print(f"key {fingerprint(key)}{rights}{pool}{vm_ids}")
         return 0
     return query_health() if arguments.health else serve(arguments.config)
 

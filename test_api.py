@@ -4734,6 +4734,11 @@ def test_an_error_quotes_only_the_operations_of_the_keys_pool(
             False,
             {"role_job": {"keys": [READ_KEY], "changes": ["/scale/cores"]}},
         ),
+        "the key gets a role without that container": (
+            READ_KEY,
+            False,
+            {"role_job": {"keys": [READ_KEY], "changes": ["/clone/delete"], "vm_ids": [105]}},
+        ),
     },
 )
 def test_the_keys_role_is_checked_again_when_a_change_begins(
@@ -4942,6 +4947,49 @@ def test_the_restrictions_apply_to_a_role(start):
     assert_error(change(api, "set", key=ROLE_KEY), 403, "nothing_done", error=Mentions("protected"))
 
 
+@pytest.mark.parametrize("kind", CHANGES)
+def test_a_role_changes_only_its_vm_ids_and_reads_all_containers(start, kind):
+    api = start(**role(CHANGES[kind][1], vm_ids=[104, 105]))
+    api.host.add_many([104, 106], running=True, snapshots=["old"])
+    error = Mentions("role_job.vm_ids", "VM 106")
+    assert_error(change(api, kind, 106, key=ROLE_KEY), 403, "nothing_done", error=error)
+    assert api.get("/resource/vm/status?vm_id=106", key=ROLE_KEY).status == 200
+    assert api.host.calls() == []
+    assert change(api, kind, key=ROLE_KEY).status == 200
+
+
+@table(
+    "parameters, fact",
+    {
+        "no id": ({"new_vm_id": None}, "send a new_vm_id"),
+        "another id": ({"new_vm_id": 107}, "VM 107"),
+        "a source that is clone only": ({"vm_id": 106}, "VM 106"),
+    },
+)
+def test_a_clone_needs_both_of_its_ids_in_vm_ids(start, parameters, fact):
+    api = start(**role("/clone/create", vm_ids=[104, 105]), containers={"clone_only": [106]})
+    api.host.add_many([104, 106])
+    response = change(api, "clone", key=ROLE_KEY, **parameters)
+    assert_error(response, 403, "nothing_done", error=Mentions("role_job.vm_ids", fact))
+    assert api.host.calls() == []
+
+
+@table(
+    "vm_id, containers, restriction",
+    {
+        "listed, but outside the pool": (106, {}, "pool 'web'"),
+        "in the pool, but not listed": (104, {}, "vm_ids"),
+        "protected": (106, {"protected": [106]}, "containers.protected"),
+        "not allowed": (106, {"allowed": [104]}, "containers.allowed"),
+        "clone only": (106, {"clone_only": [106]}, "containers.clone_only"),
+    },
+)
+def test_vm_ids_add_no_right(start_with_pools, vm_id, containers, restriction):
+    api = start_with_pools(**role("/clone/delete", pool="web", vm_ids=[106]), containers=containers)
+    response = change(api, "destroy", vm_id, key=ROLE_KEY)
+    assert_error(response, 403, "nothing_done", error=Mentions(restriction))
+
+
 @table("changes", {"other changes": SCALING, "no changes": []})
 def test_a_retry_gets_its_first_result_after_its_role_was_narrowed(start, changes):
     api = start(**role("/scale/storage/increase"))
@@ -4987,10 +5035,11 @@ def assert_spared(api, response, *facts):
         "not allowed": ({"allowed": [104]}, KEY, "containers.allowed"),
         "clone only": ({"clone_only": [106]}, KEY, "containers.clone_only"),
         "outside the pool": ({}, WEB_KEY, "pool 'web'"),
+        "outside the role's list": ({}, ROLE_KEY, "role_job.vm_ids"),
     },
 )
 def test_a_rollback_spares_a_restricted_owner(start_with_pools, containers, key, restriction):
-    api = start_with_pools(containers=containers)
+    api = start_with_pools(containers=containers, **role("/snapshot/rollback", vm_ids=[104]))
     api.host.add_many([104, 106], running=True, ha="started", snapshots=["old"], **READ_ONLY_MOUNT)
     assert_spared(api, change(api, "rollback", key=key), "VM 106", SHARED, restriction)
 
@@ -9806,6 +9855,12 @@ def test_roles_alone_are_a_complete_configuration(check_config):
     ]
 
 
+def test_the_check_shows_the_vm_ids_of_a_role(check_config):
+    result = check_config(f"{ROLE}  vm_ids:\n  - 104\n  - '105'\n  pool: web\n")
+    rights = "role_job, changes [/scale/cores, /scale/ram], pool web, vm_ids [104, 105]"
+    assert result.stdout.splitlines() == ["FILE: ok", f"key {fingerprint(KEY_B)}, {rights}"]
+
+
 def test_a_role_without_changes_is_no_complete_configuration(check_config):
     result = check_config(f"role_reader:\n  keys: [{KEY_B}]\n  changes: []\n")
     assert (refused_lines(result), result.stderr) == ([1], Mentions("api_key is missing"))
@@ -9829,6 +9884,11 @@ ALL_CHANGES = [path for _, path, _ in CHANGES.values()]
         "pool without a value": (ROLE + "  pool:  # web", 6, ["pool needs a value"]),
         "empty pool": (ROLE + '  pool: ""', 6, ["pool needs a value"]),
         "list of pools": (ROLE + "  pool: [web]", 6, ["name of a resource pool"]),
+        "empty vm_ids": (ROLE + "  vm_ids: []", 6, ["vm_ids needs a value"]),
+        "vm_ids without items": (ROLE + "  vm_ids:\n  # - 104", 6, ["vm_ids needs a value"]),
+        "vm_ids is no list": (ROLE + "  vm_ids: 104", 6, ["vm_ids must be a list"]),
+        "a range of ids": (ROLE + "  vm_ids: [104-106]", 6, ["each item an integer"]),
+        "vm_ids without its role": ("containers:\n  vm_ids: [104]", 4, ["no such setting"]),
         "no line changes": (ROLE.replace("  changes", "#"), 3, ["changes: []"]),
         "short key": (ROLE.replace(KEY_B, "KEY"), 4, ["16"]),
         "also an ordinary key": (f"  api_keys: [{KEY_B}]\n{ROLE}", 5, ["another role"]),
@@ -12485,7 +12545,7 @@ TONIGHT = "api_nightly_2001-01-09"
 def run_nightly_job(api, tmp_path):
     """Set the manual's job up for two containers, each with a foreign and eight own snapshots."""
     (changes,) = re.findall(r"`changes: \[(.*)\]`", read_page("snapshots"))
-    reload_with(api, **role(*changes.split(", ")))
+    reload_with(api, **role(*changes.split(", "), vm_ids=[104, 106]))
     for vm_id in 104, 106:
         api.host.add(vm_id)
         for second, name in enumerate(["auto_1", *NIGHTLY], 1):
@@ -12610,8 +12670,9 @@ def test_the_manual_acts_only_on_containers_with_the_tag(api, tmp_path, name, ta
 @table("exit_status, key", {"new": (0, Matches("[0-9a-f]{64}\n")), "it exists": (255, "")})
 def test_the_manual_makes_a_key_only_for_a_new_pool(api, tmp_path, exit_status, key):
     write_script(tmp_path / "pveum", f'#!/bin/sh\n[ "$2" != add ] || exit {exit_status}\n')
-    (script,) = recipe("security", "Keys for one resource pool")
-    assert run_in_shell(api, tmp_path, script).stdout == key
+    create, add = recipe("security", "Keys for one resource pool")
+    assert run_in_shell(api, tmp_path, create).stdout == key
+    assert add.strip() == "pveum pool modify web --vms ID"
 
 
 @needs("curl", "jq")
