@@ -6206,17 +6206,7 @@ def build_config(document: Document, credential: str) -> Config:
     for name, defaults in (SECTIONS | dict.fromkeys(role_names, RoleConfig())).items():
         sections[name] = build_section(document, name, defaults)
         known |= {name, *(f"{name}.{declared.name}" for declared in fields(defaults))}
-    for name in document.lines.keys() - known:  # an unknown name may be a key, so it is not shown
-        section = name.partition(".")[0]
-        if name not in document.values:  # a heading
-            names = ", ".join([*SECTIONS, "pool_keys", "role_NAME"])
-            error = f"the section is unknown (the sections are {names}); {INDENT_A_SETTING}"
-        elif section in sections:
-            names = ", ".join(declared.name for declared in fields(sections[section]))
-            error = f"{section} has no such setting (its settings are {names})"
-        else:
-            continue  # the error is at its section's heading
-        document.errors.setdefault(document.lines[name], error)
+    reject_unknown_names(document, document.lines.keys() - known, sections)
 
     role_sections = {name: sections.pop(name) for name in role_names}
     new = Config(**sections, roles=build_roles(document, sections["authentication"], role_sections))
@@ -6225,6 +6215,21 @@ def build_config(document: Document, credential: str) -> Config:
     except ValueError as error:
         document.reject("server.tls_certificate", f"and server.tls_key cannot be used: {error}")
         return new
+
+
+def reject_unknown_names(document: Document, unknown: set[str], sections: dict[str, Any]) -> None:
+    """List the right names. A wrong one is not shown, because it may be an API key."""
+    for name in unknown & document.values.keys():
+        if (section := name.partition(".")[0]) in sections:
+            names = ", ".join(declared.name for declared in fields(sections[section]))
+            error = f"{section} has no such setting (its settings are {names})"
+            document.errors.setdefault(document.lines[name], error)
+    for heading in unknown - document.values.keys():
+        names = ", ".join([*SECTIONS, "pool_keys", "role_NAME"])
+        error = f"the section is unknown (the sections are {names}); {INDENT_A_SETTING}"
+        document.errors.setdefault(document.lines[heading], error)
+        for line in document.lines_below.get(heading, []):  # these may be right once the heading is
+            document.errors.pop(line, None)
 
 
 def build_section(document: Document, section: str, defaults: Any) -> Any:
@@ -6320,6 +6325,7 @@ class Document:
 
     values: dict[str, Any] = field(default_factory=dict)  # a string, None, or a list of those
     lines: dict[str, int] = field(default_factory=dict)
+    lines_below: dict[str, list[int]] = field(default_factory=dict)  # indented under each heading
     errors: dict[int, str] = field(default_factory=dict)  # the first error of each line
 
     def get(self, name: str, rule: Rule, default: Any) -> Any:
@@ -6439,6 +6445,8 @@ def load_yaml(text: str) -> Document:
         indent = len(line) - len(line.lstrip(" "))
         is_in_list = ONE_LINE in document.errors.get(previous, "")
         previous = at
+        if indent > (section_indent or 0):
+            document.lines_below.setdefault(section, []).append(at)
         try:
             if content == "-" or content.startswith("- "):
                 if not open_list and key_indent is not None and indent >= key_indent:

@@ -9456,12 +9456,19 @@ def test_a_key_in_place_of_a_name_is_not_printed(check_config, lines, wrong, fac
         "a section": ("sever:\n  port: 1", 3, [*module.SECTIONS, "pool_keys", "role_NAME"]),
         "a section with a dot": ("role_a.b:\n  changes: []", 3, ["section is unknown"]),
         "no indentation": ("containers:\nprotected: [100]\n  allowed: []", 4, ["must be indented"]),
-        "nor a value": ("containers:\nprotected:\n  allowed: []", 4, ["must be indented"]),
+        "a list with dashes": ("containers:\nprotected:\n  - 100", 4, ["must be indented"]),
+        "a subsection": ("server.tls:\n  key: /key", 3, ["section is unknown"]),
     },
 )
 def test_a_wrong_name_is_one_error_that_says_what_is_right(check_config, lines, line, facts):
     result = check_config(MINIMAL_CONFIG + lines)
     assert (refused_lines(result), result.stderr) == ([line], Mentions(*facts))
+
+
+@table("margin", {"first column": "", "indented file": "  "})
+def test_an_unknown_section_hides_no_error_of_the_next_heading(check_config, margin):
+    lines = (MINIMAL_CONFIG + "sever:\n  port: 1\nloging:\ncontainers").splitlines()
+    assert refused_lines(check_config("\n".join(margin + line for line in lines))) == [3, 5, 6]
 
 
 @table(
@@ -11616,6 +11623,7 @@ def test_a_yaml_document_has_the_value_and_the_line_of_each_setting():
     assert dataclasses.asdict(module.load_yaml(text)) == {
         "values": {"a.b": "1", "a.c": ["x", "y"], "d.e": ["2"], "d.f": None},
         "lines": {"a": 3, "a.b": 4, "a.c": 5, "d": 9, "d.e": 10, "d.f": 11},
+        "lines_below": {"a": [4, 5, 6, 8], "d": [10, 11]},
         "errors": {},
     }
 
