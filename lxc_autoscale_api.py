@@ -4953,7 +4953,7 @@ def confine(key: str, route: Endpoint, parameters: JSON, pending: Sequence[Opera
 
     vm_id, new_id = parameters["vm_id"], parameters.get("new_vm_id")
     is_coming = any(each.clone_id == vm_id and each.pool == role.pool for each in pending)
-    reads_or_clones = route.method == "GET" or route.call is clone
+    reads_or_clones = route.method == "GET" or route.path == "/clone/create"
     is_source = reads_or_clones and vm_id in config.containers.clone_only
     if pools.by_id.get(vm_id) != role.pool and not is_coming and not is_source:
         if vm_id not in guests():
