@@ -6228,7 +6228,8 @@ def reject_unknown_names(document: Document, unknown: set[str], sections: dict[s
         names = ", ".join([*SECTIONS, "pool_keys", "role_NAME"])
         error = f"the section is unknown (the sections are {names}); {INDENT_A_SETTING}"
         document.errors.setdefault(document.lines[heading], error)
-        for line in document.lines_below.get(heading, []):  # these may be right once the heading is
+        # The lines below a wrong heading may be correct, so only the heading is reported.
+        for line in document.lines_below.get(heading, []):
             document.errors.pop(line, None)
 
 

@@ -42,7 +42,7 @@ authentication:
 # paths it lists; [] allows none. Each role is a section role_NAME, where NAME has letters, digits,
 # - or _. If you add a setting such as pool: web, the limits of pool_keys apply as well.
 # If you add a list such as vm_ids: [104, 105], the keys may change only those containers. That list
-# must not be empty. After an edit, read the rights that --check-config prints.
+# must not be empty. Before you reload, read the rights that --check-config prints.
 # role_autoscaler:
 #   keys: ["KEY"]
 #   changes: [/scale/cores, /scale/ram]
