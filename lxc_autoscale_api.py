@@ -6210,6 +6210,8 @@ def build_config(document: Document, credential: str) -> Config:
 
     role_sections = {name: sections.pop(name) for name in role_names}
     new = Config(**sections, roles=build_roles(document, sections["authentication"], role_sections))
+    if document.has_unknown_section and not (new.server.tls_certificate and new.server.tls_key):
+        return new  # the file is refused anyway, and a missing path may be in that section
     try:
         return replace(new, tls=load_tls(new.server))
     except ValueError as error:
@@ -6225,12 +6227,13 @@ def reject_unknown_names(document: Document, unknown: set[str], sections: dict[s
             error = f"{section} has no such setting (its settings are {names})"
             document.errors.setdefault(document.lines[name], error)
     for heading in unknown - document.values.keys():
-        names = ", ".join([*SECTIONS, "pool_keys", "role_NAME"])
-        error = f"the section is unknown (the sections are {names}); {INDENT_A_SETTING}"
-        document.errors.setdefault(document.lines[heading], error)
         # The lines below a wrong heading may be correct, so only the heading is reported.
         for line in document.lines_below.get(heading, []):
             document.errors.pop(line, None)
+        names = ", ".join([*SECTIONS, "pool_keys", "role_NAME"])
+        error = f"the section is unknown (the sections are {names}); {INDENT_A_SETTING}"
+        document.errors.setdefault(document.lines[heading], error)
+        document.has_unknown_section = True
 
 
 def build_section(document: Document, section: str, defaults: Any) -> Any:
@@ -6246,7 +6249,7 @@ def check_role(document: Document, name: str, role: RoleConfig, is_enforced: boo
     if role.keys and not is_enforced:
         document.reject(name, "confines nobody while authentication.enabled is false")
     # It would inherit the next role's list if that role's heading and keys were commented out.
-    if role.keys and f"{name}.changes" not in document.values:
+    if role.keys and f"{name}.changes" not in document.values and not document.has_unknown_section:
         document.reject(name, "needs the setting changes; write `changes: []` to allow only reads")
     for limit, value in (f"{name}.pool", role.pool), (f"{name}.vm_ids", role.vm_ids):
         if limit in document.values and not value:
@@ -6277,7 +6280,8 @@ def build_roles(
         for key in filter(None, keys):
             if roles.setdefault(key, role) != role:
                 document.reject(name, "lists a key that also has another role")
-    if settings.enabled and not any(role.changes for role in roles.values()):
+    has_key_for_changes = any(role.changes for role in roles.values())
+    if settings.enabled and not has_key_for_changes and not document.has_unknown_section:
         create = "to create a key, run: openssl rand -hex 32"
         credential = "a key from LoadCredential= cannot be checked until the service is started"
         document.reject("authentication.api_key", f"is missing ({credential}); {create}")
@@ -6328,6 +6332,7 @@ class Document:
     lines: dict[str, int] = field(default_factory=dict)
     lines_below: dict[str, list[int]] = field(default_factory=dict)  # indented under each heading
     errors: dict[int, str] = field(default_factory=dict)  # the first error of each line
+    has_unknown_section: bool = False  # if so, a setting that seems to be missing may be in it
 
     def get(self, name: str, rule: Rule, default: Any) -> Any:
         """Return a setting in its type. It is a list if its default is a tuple."""

@@ -9873,6 +9873,34 @@ def test_a_role_without_changes_is_no_complete_configuration(check_config):
     assert (refused_lines(result), result.stderr) == ([1], Mentions("api_key is missing"))
 
 
+@table(
+    "text, line",
+    {
+        "the key": (MINIMAL_CONFIG.replace("  ", ""), 2),
+        "the line above the key": (f"authentication:\nenabled: true\n  api_key: {KEY_A}", 2),
+        "a misspelled heading": (f"server:\nautentication:\n  api_key: {KEY_A}", 2),
+        "a heading of quotes": (f'  "\'":\n    api_key: {KEY_A}', 1),
+        "the only pool key": (f"pool_keys:\nweb:\n  - {KEY_A}", 2),
+        "the keys of the only role": (ROLE.replace("  keys", "keys"), 2),
+        "the changes": (ROLE.replace("  changes", "changes"), 3),
+        "the line above the changes": (ROLE.replace("  changes", "vm_ids: [104]\n  changes"), 3),
+        "the TLS key": (MINIMAL_CONFIG + "server:\n  tls_certificate: /cert\ntls_key: /key", 5),
+    },
+)
+def test_a_setting_in_an_unknown_section_is_not_called_missing(check_config, text, line):
+    assert refused_lines(check_config(text)) == [line]
+
+
+def test_missing_settings_are_reported_beside_other_errors(check_config):
+    text = f"server:\n  prot: 1\n  tls_certificate: /cert\nrole_job:\n  keys: [{KEY_B}]"
+    assert refused_lines(check_config(text)) == [1, 2, 3, 4]
+
+
+def test_an_unknown_section_hides_no_unusable_certificate(check_config):
+    text = MINIMAL_CONFIG + "server:\n  tls_certificate: /dev/null\n  tls_key: /dev/null\nloging:"
+    assert refused_lines(check_config(text)) == [4, 6]
+
+
 ALL_CHANGES = [path for _, path, _ in CHANGES.values()]
 
 
@@ -11625,6 +11653,7 @@ def test_a_yaml_document_has_the_value_and_the_line_of_each_setting():
         "lines": {"a": 3, "a.b": 4, "a.c": 5, "d": 9, "d.e": 10, "d.f": 11},
         "lines_below": {"a": [4, 5, 6, 8], "d": [10, 11]},
         "errors": {},
+        "has_unknown_section": False,
     }
 
 
