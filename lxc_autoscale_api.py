@@ -648,8 +648,15 @@ def clone(
     drive the source into the HA state `error`. A source in `freeze` or `error` can be cloned. A
     source that HA's manager has not listed yet can be cloned if it is in its requested HA state.
 
+    For a full clone to LVM-thin, the check for free space adds 2 % of each disk's `size=` to its
+    usage, for the new file system. A usage from `lvs` usually includes that share, so there the
+    larger of the two counts. An inactive LVM-thin volume counts as having no data. A template is
+    usually inactive until its first full clone; on VE 9, so is a container that has not run since
+    the boot.
+
     A clone that would fit can get 409 just after a deletion, if the target compresses data, or if
     the source's usage includes zeros, deleted data (LVM-thin) or the padding of small files (ZFS).
+    So can a copy to LVM-thin of a very large disk, whose file system needs less than those 2 %.
     An intact clone gets 500 if the storage ends up nearly full, or if another disk of the node
     fails during the copy. A half-made clone can leave a volume that no container shows, even after
     its deletion. Find it with `pvesm list STORAGE --vmid ID` (a directory or btrfs needs the
@@ -660,9 +667,6 @@ def clone(
     of its resource pool. A container that you later create with that id belongs to the pool, whose
     API keys can destroy it. To prevent that, run `pveum pool modify POOL --vms ID --delete 1` on
     the node, as the error's `details` advises.
-
-    The check for free space counts an inactive LVM-thin volume as empty. A template is usually
-    inactive until its first full clone; on VE 9, so is a container that has not run since the boot.
 
     An id from `containers.allowed` or `new_vm_id` has to satisfy `next-id` in datacenter.cfg only
     if that has `enforce=1`, which makes it binding for all containers and virtual machines. In that
@@ -784,22 +788,26 @@ def refuse_unless_it_fits(change: Change, target_name: str | None) -> list[Stora
             needs[target.name] += fetch_copy_size(ct, name, source, target)
             # pct fstrim fails on a template, whose volumes are read-only.
             if source.kind == "lvmthin" and not ct.conf.is_template:
-                hint = f"; if it has deleted much data, first run: pct fstrim {ct.vm_id}"
+                hint = f"; if the source has deleted much data, first run: pct fstrim {ct.vm_id}"
     for name, size in needs.items():
         free = fetch_free_space_or_report(ct.node, known[name])
         if free is None and known[name].kind == "lvmthin":
             change.warn(f"Could not check with lvs whether the clone fits on storage '{name}'")
         if free is not None and free <= size:
             room = f"storage '{name}', which has {in_unit(free, GIB)} GB left"
+            if known[name].kind == "lvmthin":
+                room += "; a copy there needs its data and 2 % of each disk's size"
             raise ApiError(409, f"VM {ct.vm_id} does not fit on {room}{hint}")
     return [known[name] for name in needs]
 
 
 def fetch_copy_size(ct: Container, disk: str, source: Storage, target: Storage) -> float:
-    """Return the bytes that a disk's copy takes on a storage, or 0 if that is not known."""
+    """Return the bytes that a disk's copy takes on a storage. An unknown usage counts as 0."""
+    # A new ext4 writes its journal and inode tables, the latter mostly after pct has succeeded.
+    overhead = (ct.conf.size(disk) or 0) * 2 * PERCENT if target.kind == "lvmthin" else 0
     volume = ct.conf.disks[disk].volume.partition(":")[2]
     if volume.endswith(".subvol"):
-        return 0  # Proxmox reports the usage of the whole file system
+        return overhead  # Proxmox reports the usage of the whole file system
     if target.kind == "zfspool" and source.kind != "zfspool":
         return 0  # ZFS may compress it to a fraction
     # Proxmox reports only the root disk of a running container.
@@ -811,11 +819,11 @@ def fetch_copy_size(ct: Container, disk: str, source: Storage, target: Storage) 
         dataset = f"{source.options.get('pool')}/{volume.rpartition('/')[2]}"
         stays_compressed = target.kind == "zfspool"
         zfs_property = "referenced" if stays_compressed else "logicalreferenced"
-        return fetch_zfs_size(ct.node, dataset, zfs_property) or reported
+        return (fetch_zfs_size(ct.node, dataset, zfs_property) or reported) + overhead
     if source.kind == "lvmthin" and not reported:  # lvs also counts deleted data
         space = fetch_thin_space(ct.node, source, volume)
-        return space.used if space else 0
-    return reported
+        return max(space.used if space else 0, overhead)  # lvs usually counts the source's overhead
+    return reported + overhead
 
 
 def verify_copy(

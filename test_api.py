@@ -2887,7 +2887,7 @@ def test_fstrim_is_not_proposed_for_a_source_on_another_kind_of_storage(api):
 @table(
     "parameters, before, after",
     {
-        "it just fits": ({}, 94.8, 99.8),
+        "it just fits": ({}, 94.7, 99.8),
         "the source's pool is nearly full": ({"storage": "second"}, 96, 96),
         "somebody else fills the source's pool": ({"storage": "second"}, 94, 100),
     },
@@ -3080,6 +3080,60 @@ def test_zfs_tells_the_usage_of_a_stopped_source(cluster, node, target, free_gb,
     cluster.host.fill_dataset("rpool/data/subvol-104-disk-1", 2, 20, node)
     cluster.host.report_storage(target, 100 * GIB, (100 - free_gb) * GIB, node)
     assert_fits(cluster, fits, storage=target)
+
+
+@on_both_nodes
+@table(
+    "volume, running, lvs_gb, needed_gb",
+    {
+        "the report and 2 %": ("second:vm-104-disk-0,size=1000G", True, 40, 25),
+        "lvs shows more than 2 %": ("second:vm-104-disk-0,size=1000G", False, 22, 22),
+        "lvs shows less than 2 %": ("second:vm-104-disk-0,size=1000G", False, 3, 20),
+        "an inactive volume": ("second:vm-104-disk-0,size=1000G", False, None, 20),
+        "zfs and 2 %": ("local-zfs:subvol-104-disk-0,size=1000G", False, None, 30),
+        "a file of unknown usage": ("nas:104/vm-104-disk-0.raw,size=1000G", False, None, 20),
+        "a btrfs subvolume": ("btrfs:104/subvol-104-disk-0.subvol,size=1000G", True, None, 20),
+        "no size": ("second:vm-104-disk-0", True, None, 5),
+    },
+)
+def test_a_copy_to_a_thin_pool_needs_room_for_its_file_system(
+    cluster, node, volume, running, lvs_gb, needed_gb
+):
+    host = cluster.host
+    host.add(104, node=node, running=running, rootfs=volume)
+    host.report_container(104, disk=5 * GIB if running else 0)
+    host.fill_volume("other/vm-104-disk-0", 1000, lvs_gb, node)
+    host.fill_dataset("rpool/data/subvol-104-disk-0", 1, 10, node)
+    host.fill_pool("pve/data", 100 - needed_gb, node=node)  # the last 0.1 GB do not count as free
+    error = Mentions("local-lvm", "its data and 2 % of each disk's size")
+    assert_error(change(cluster, "clone", storage="local-lvm"), 409, "nothing_done", error=error)
+    assert host.changes() == []
+    host.fill_pool("pve/data", 99.8 - needed_gb, node=node)
+    assert_fits(cluster, True, storage="local-lvm")
+
+
+@table(
+    "parameters, fits",
+    {
+        "both disks go to one thin pool": ({"full": True, "storage": "local-lvm"}, False),
+        "each goes to its own thin pool": ({"full": True}, True),
+        "another kind of storage": ({"full": True, "storage": "nas"}, True),
+    },
+)
+def test_a_new_file_system_counts_only_on_the_thin_pool_that_gets_it(api, parameters, fits):
+    rootfs, mp0 = "local-lvm:base-104-disk-0,size=500G", "second:base-104-disk-1,mp=/srv,size=500G"
+    api.host.add(104, template=1, rootfs=rootfs, mp0=mp0)
+    api.host.fill_pool("pve/data", 85)
+    api.host.fill_pool("other/more", 85)
+    api.host.set_available("nas", GIB)
+    assert_fits(api, fits, **parameters)
+
+
+def test_a_linked_clone_needs_no_room_for_a_file_system(api):
+    api.host.add(104, template=1, rootfs="local-lvm:base-104-disk-0,size=1000G")
+    api.host.fill_pool("pve/data", 90)
+    assert_fits(api, False, full=True)
+    assert_fits(api, True)
 
 
 @table("is_installed", {"zfs fails": True, "zfs cannot be run": False})
