@@ -749,7 +749,7 @@ def refuse_id_or_pool(new_vm_id: int, pool: str | None) -> None:
 
 
 def free_ids() -> tuple[Iterator[int], str]:
-    """Return the ids that a clone may get, lowest first, and the setting that they come from."""
+    """Return the ids that a clone may get, lowest first, and the settings that select them."""
     rules = config.containers
     ids: Iterable[int] = sorted(rules.allowed)
     where = "containers.allowed" if rules.allowed else "the next-id range"
@@ -770,7 +770,16 @@ def free_ids() -> tuple[Iterator[int], str]:
             where += " that next-id in datacenter.cfg accepts"
     # A clone that fails late stays in its pool, whose keys would reach the next one with that id.
     taken = {*guests(), *resource_pools().by_id, *rules.protected, *rules.clone_only}
-    return (vm_id for vm_id in ids if vm_id not in taken), where
+    # A program that deletes its own clones by a fixed id would destroy another's with that id.
+    spare = {
+        vm_id
+        for role in config.roles.values()
+        if "/clone/create" in role.changes and "/clone/delete" in role.changes
+        for vm_id in role.vm_ids
+    }
+    if spare:
+        where += " (outside the vm_ids of roles that create and delete clones)"
+    return (vm_id for vm_id in ids if vm_id not in taken and vm_id not in spare), where
 
 
 def refuse_unless_it_fits(change: Change, target_name: str | None) -> list[Storage]:
@@ -5127,7 +5136,12 @@ PRINTABLE_LINES = r"[^\x00-\x09\x0b\x0c\x0e-\x1f\x7f-\x9f]*"
 DHCP_OR_CIDR = "(dhcp|[0-9A-Fa-f:.]+/([89]|[1-9][0-9]|1[0-2][0-9]))"
 PARAMETERS = {
     "vm_id": integer(MIN_ID, MAX_ID, examples=[MAX_ID]),
-    "new_vm_id": integer(MIN_ID, MAX_ID, "default: the lowest id that has been free for a minute"),
+    "new_vm_id": integer(
+        MIN_ID,
+        MAX_ID,
+        "default: the lowest id that has been free for a minute, and is not in the vm_ids of a role"
+        " that may both create and delete clones",
+    ),
     "new_vm_name": string(rf"{DNS_LABEL}(\.{DNS_LABEL})*", 63, "a hostname of 1 to 63 characters"),
     "cores": integer(1, 128),
     "memory": integer(64, 1048576, "MB"),

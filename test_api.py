@@ -5028,6 +5028,44 @@ def test_a_clone_needs_both_of_its_ids_in_vm_ids(start, parameters, fact):
     assert api.host.calls() == []
 
 
+CLONING = ["/clone/create", "/clone/delete"]
+
+
+@table("allowed", {"next-id": [], "allowed": [100, 101, 102, 104]})
+@table(
+    "changes, new_id",
+    {
+        "creates and deletes": (CLONING, 102),
+        "also scales": (SCALING + CLONING, 102),
+        "only creates": (["/clone/create"], 100),
+        "only deletes": (["/clone/delete"], 100),
+    },
+)
+def test_a_clone_skips_the_vm_ids_of_roles_that_create_and_delete(start, allowed, changes, new_id):
+    other = {"keys": [OTHER_KEY], "changes": CLONING, "vm_ids": [101]}
+    api = start(**role(*changes, vm_ids=[100]), role_other=other, containers={"allowed": allowed})
+    api.host.add(104)
+    assert clone_with_any_id(api, 104) == new_id
+
+
+@table("key", {"by the role": ROLE_KEY, "by another key": KEY})
+def test_a_roles_spare_id_goes_only_to_a_clone_that_names_it(start, key):
+    api = start(**role(*CLONING, vm_ids=[104, 105]), containers={"allowed": [104, 105]})
+    api.host.add(104)
+    error = Mentions("containers.allowed", "vm_ids")
+    assert_error(change(api, "clone", new_vm_id=None), 409, "nothing_done", error=error)
+    assert api.host.changes() == []
+    assert_success(change(api, "clone", key=key), CLONED, STARTED_CLONE)
+
+
+def test_a_role_without_vm_ids_has_no_spare_ids(start):
+    api = start(**role(*CLONING), containers={"allowed": [104, 105]})
+    api.host.add(104)
+    assert clone_with_any_id(api, 104) == 105
+    error = "No id in containers.allowed is free for the clone"
+    assert_error(change(api, "clone", new_vm_id=None), 409, "nothing_done", error=error)
+
+
 @table(
     "vm_id, containers, restriction",
     {
