@@ -2393,7 +2393,8 @@ STORAGE_REFUSAL = any_of(
     STORAGE_AWAY,
     r"can't lock file '/var/lock/pve-manager/pve-storage-",
     r"storage '[^']*' (is disabled|does not exist|is not available on node)",
-    r"no such (logical volume|volume group)|can't activate LV|unable to parse volume ID",
+    r"no such (logical volume|volume group)|unable to parse volume ID",
+    r"can't activate LV|\bactivating LV '[^']*' failed",  # thick LVM and LVM-thin
     r"cannot open '[^']*': dataset does not exist|Could not determine current size",
     r"[Ii]nsufficient free space|not enough free space|free space in thin pool \S+ reached",
     r"cannot create '[^']*': out of space|size is greater than available space",

@@ -5897,6 +5897,34 @@ def test_a_change_works_with_the_same_key_when_its_storage_is_back(api, kind, st
     assert change(api, kind, headers=ONCE).status == 200
 
 
+BROKEN_POOL = (
+    "activating LV 'pve/data' failed:   Check of pool pve/data failed (status:1)."
+    " Manual repair required!"
+)
+
+
+@table(
+    "kind, stdout, stderr",
+    {
+        "resize": ("resize", "", BROKEN_POOL),
+        "clone": ("clone", COPYING, f"clone failed: {BROKEN_POOL}"),
+    },
+)
+def test_a_change_works_with_the_same_key_when_its_thin_pool_is_repaired(api, kind, stdout, stderr):
+    api.host.add(104)
+    api.host.inject(kind, 104, stdout=stdout, stderr=stderr + "\n")
+    assert_error(change(api, kind, headers=ONCE), 500, "nothing_done", error=stderr, details=TEXT)
+    api.host.clear_fault(kind, 104)
+    assert change(api, kind, headers=ONCE).status == 200
+
+
+def test_a_clone_that_meets_a_broken_thin_pool_after_creating_a_volume_is_incomplete(api):
+    api.host.add(104)
+    stdout = COPYING + '  Logical volume "vm-105-disk-0" created.\n'
+    api.host.inject("clone", 104, stdout=stdout, stderr=f"clone failed: {BROKEN_POOL}\n")
+    assert_error(change(api, "clone"), 500, "incomplete", details=Mentions(BROKEN_POOL))
+
+
 def test_a_ceph_that_goes_away_after_the_image_has_grown_is_incomplete(api):
     stdout = "Resizing image: 100% complete...done.\n"
     response = resize_by_hand(api, "ceph:vm-104-disk-0", stdout=stdout, stderr=NO_CEPH + "\n")
@@ -11983,6 +12011,7 @@ NEAR_MISSES = {
         ("storage 'a' is disabled", "storage 'a' is full"),
         ("no such logical volume pve/a", "no such file or directory"),
         ("can't activate LV 'a'", "can't deactivate LV 'a'"),
+        ("activating LV 'a/b' failed: c", "deactivating LV 'a/b' failed: c"),
         ("unable to parse volume ID 'a'", "unable to parse volume size"),
         ("cannot open 'a': dataset does not exist", "cannot destroy 'a': dataset does not exist"),
         ("Could not determine current size of 'a'", "Could not determine new size of 'a'"),
