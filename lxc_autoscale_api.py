@@ -407,6 +407,7 @@ def grow_disk(
     A growth beyond `containers.max_disk_gb` gets 400. On LVM-thin, a growth itself takes about a
     sixtieth of the added size, and gets 409 if the pool is known to have less free space than that.
     Otherwise, adding more than the storage has free succeeds with a warning, except on thick LVM.
+    The check for free space ignores LVM's autoextend.
 
     The errors `disk is already at specified size` and `unable to shrink disk size` mean that the
     disk is larger than its `size=`. If you grew it while a `rootfs` change was pending, run
