@@ -636,6 +636,20 @@ def test_the_containers_state_can_forbid_a_change(cluster, node, kind, container
     assert cluster.host.is_running(104) == ("running" in container)
 
 
+@on_both_nodes
+def test_a_lock_that_arrives_after_the_check_leaves_a_reboot_incomplete(cluster, node):
+    host = cluster.host
+    host.add(104, node=node, running=True)
+    with host.hold("reboot", 104):
+        request = cluster.background(change, cluster, "reboot")
+        host.wait_until_held("reboot", 104)
+        host.append_to_config(104, "lock: backup")
+    error, details = "startup for container '104' failed", Mentions("stopped", "locked (backup)")
+    assert_error(request.result(), 500, "incomplete", error=error, details=details)
+    assert host.changes(node) == ["pct reboot 104 --timeout 60"]
+    assert (host.is_running(104), host.config(104)["lock"]) == (False, "backup")
+
+
 def test_a_command_inherits_only_the_path(start):
     api = start(environment={"SECRET": "for the daemon only"})
     api.host.add(104)
@@ -3129,7 +3143,7 @@ def test_a_new_file_system_counts_only_on_the_thin_pool_that_gets_it(api, parame
     assert_fits(api, fits, **parameters)
 
 
-def test_a_linked_clone_needs_no_room_for_a_file_system(api):
+def test_a_linked_clone_is_not_checked_for_room_for_its_file_system(api):
     api.host.add(104, template=1, rootfs="local-lvm:base-104-disk-0,size=1000G")
     api.host.fill_pool("pve/data", 90)
     assert_fits(api, False, full=True)
@@ -3579,7 +3593,7 @@ def test_a_storage_plugins_malformed_json_is_no_killed_copy(api):
     assert_success(change(api, "clone"), CLONED, STARTED_CLONE)
 
 
-def test_a_linked_clone_needs_no_room(api):
+def test_a_linked_clone_is_not_checked_even_on_a_full_pool(api):
     api.host.add(104, template=1)
     api.host.fill_pool("pve/data", 99.99)
     assert_success(change(api, "clone"), CLONED, STARTED_CLONE)

@@ -609,7 +609,9 @@ def pct_reboot(options, vm_id):
         raise CommandError(f"VM {vm_id} not running")
     wait_while_held("reboot", vm_id)
     set_running(ROOT, vm_id, False)
-    container.check_lock(harmless="mounted")
+    # Only LXC's pre-start hook checks the lock, and pct does not print the hook's error.
+    if Container(vm_id).config.get("lock") not in (None, "mounted"):
+        raise CommandError(f"startup for container '{vm_id}' failed")
     set_running(ROOT, vm_id, True)
 
 
