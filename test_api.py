@@ -3143,7 +3143,7 @@ def test_a_new_file_system_counts_only_on_the_thin_pool_that_gets_it(api, parame
     assert_fits(api, fits, **parameters)
 
 
-def test_a_linked_clone_is_not_checked_for_room_for_its_file_system(api):
+def test_only_a_full_clone_is_checked_for_file_system_overhead(api):
     api.host.add(104, template=1, rootfs="local-lvm:base-104-disk-0,size=1000G")
     api.host.fill_pool("pve/data", 90)
     assert_fits(api, False, full=True)
