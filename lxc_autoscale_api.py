@@ -308,7 +308,9 @@ def set_cores(change: Change, vm_id: int, cores: int) -> None:
         cause = f"pvestatd on node '{change.node.name}' has sent no recent report"
         change.warn(f"VM {vm_id} may keep its old cores: {cause}, and only it applies new ones")
     if cpulimit and cpulimit < cores:
-        change.warn(f"VM {vm_id} is still limited to {cpulimit:g} cores (cpulimit)")
+        quota = dict(change.ct.conf.raw_lines).get(RAW_CPU_QUOTA)
+        cause = f"{RAW_CPU_QUOTA}: {quota}" if quota else "cpulimit"
+        change.warn(f"VM {vm_id} is still limited to {cpulimit:g} cores ({cause})")
     if node_cpus and node_cpus < cores:
         change.warn(f"VM {vm_id} can use only {node_cpus} cores, because its node has no more")
     warn_of_raw_lines(change, "cpuset.cpus")
@@ -3081,6 +3083,7 @@ def show_status(vm_id: int) -> Success[ContainerStatus]:
       the average. Disabling that storage until it is back helps, but affects all nodes, and keeps
       its containers from starting. According to its changelog, pve-manager 9.2.22 corrects that
       measurement.
+    - A raw `lxc.cgroup2.cpu.max` line counts as cpulimit, which it overrides at each start.
     - As in Proxmox, disk traffic is counted again for each stacked device, such as the layers of
       LVM-thin. On ZFS, writes and most reads are not counted.
     - After a rollback has shrunk the root disk, `disk_used` is null until the next report. A shrink
@@ -3448,7 +3451,7 @@ class Section(NamedTuple):
     raw_lines: list[tuple[str, str]]  # the `lxc.…` lines, whose keys may repeat
     lock: str | None
     cores: int | None  # None means no limit
-    cpulimit: float  # 0 means no limit
+    cpulimit: float  # that setting, or the raw line that overrides it; 0 means no limit
     memory: int
     swap: int
     tags: list[str]
@@ -3481,6 +3484,7 @@ class Section(NamedTuple):
 
 SECTION_HEADER = re.compile(r"(?m)^\[([\w:-]+)\][^\S\n]*$")
 RAW_LINE = re.compile(r"(lxc\.[a-z0-9_.-]+)(?::|\s*=)(.*)")
+RAW_CPU_QUOTA = "lxc.cgroup2.cpu.max"
 SETTING_LINE = re.compile(r"([a-z][a-z_]*[0-9]*):\s*(\S.*)")
 
 
@@ -3521,7 +3525,7 @@ def parse_section(text: str) -> Section:
         raw_lines=raw_lines,
         lock=values.get("lock"),
         cores=int(leading_number(values.get("cores"))) or None,
-        cpulimit=leading_number(values.get("cpulimit")),
+        cpulimit=parse_cpulimit(values, raw_lines),
         memory=int(leading_number(values.get("memory")) * MIB) or 512 * MIB,
         swap=int(leading_number(values.get("swap")) * MIB),
         tags=re.findall(r"[^,;\s]+", values.get("tags", "")),
@@ -3532,6 +3536,17 @@ def parse_section(text: str) -> Section:
 
 # Snapshots are not cached: sixty of them make a text of hundreds of kilobytes.
 parse_section_cached = lru_cache(maxsize=2048)(parse_section)
+
+
+def parse_cpulimit(values: dict[str, str], raw_lines: list[tuple[str, str]]) -> float:
+    """A raw `QUOTA [PERIOD]` overrides cpulimit; see cpu_period_quota_parse in the kernel."""
+    cpulimit, period = leading_number(values.get("cpulimit")), 100000
+    for key, value in raw_lines:
+        if key == RAW_CPU_QUOTA:
+            quota, new_period, *_ = [*value.split(), "", ""]
+            period = int(leading_number(new_period)) or period
+            cpulimit = leading_number(quota) / period  # `max` or an empty value lifts the limit
+    return cpulimit
 
 
 def parse_properties(text: str, default_key: str = "") -> dict[str, str]:

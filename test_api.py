@@ -840,6 +840,12 @@ def test_a_slip_in_a_new_endpoint_fails_at_import(tmp_path, path, signature, err
         "within cpulimit": ({"cpulimit": "1.5"}, 1, []),
         "at cpulimit": ({"cpulimit": "2"}, 2, []),
         "above cpulimit": ({"cpulimit": "1.5"}, 2, [Mentions("1.5", "cpulimit")]),
+        "at a raw quota": ({"cpulimit": "1", "lines": ["lxc.cgroup2.cpu.max: 200000"]}, 2, []),
+        "above a raw quota": (
+            {"cpulimit": "3", "lines": ["lxc.cgroup2.cpu.max: 150000 100000"]},
+            2,
+            [Mentions("1.5", "lxc.cgroup2.cpu.max: 150000 100000")],
+        ),
         "all cores of the node": ({}, 4, []),
         "more cores than the node": ({}, 5, [Mentions(" 4", "node")]),
         "raw cpuset line": (
@@ -8503,6 +8509,14 @@ def test_values_with_a_comment_are_shown_as_proxmox_applies_them(cluster):
     assert status == {**status, **expected, "status": "running", "cpu_usage": 50}
 
 
+def test_the_status_and_the_metric_follow_a_raw_cpu_quota(api):
+    api.host.add(104, running=True, cores=8, lines=["lxc.cgroup2.cpu.max: 400000 100000"])
+    api.host.report_container(104, cpus=8, cpu=0.5)
+    status = get_data(api, "/resource/vm/status?vm_id=104")
+    assert (status["cores"], status["cpu"], status["cpu_usage"]) == (8, 4, 100)
+    assert metrics(api)['container_cpu_limit_cores{container_id="104"}'] == 4
+
+
 def test_cpu_usage_is_relative_to_a_lower_cpulimit(cluster):
     cluster.host.add(104, node="pve2", cores=2, cpulimit=1)
     cluster.host.report_container(104, cpus=2, cpu=0.25)
@@ -11434,6 +11448,26 @@ def test_the_lines_of_a_section_are_read_as_proxmox_reads_them(text, name, expec
 
 
 @table(
+    "endings, cpulimit",
+    {
+        "quota and period": ([": 200000 50000"], 4),
+        "the default period": ([": 25000"], 0.25),
+        "other separators": ([" = 200000 \t50000"], 4),
+        "a comment after the period": ([": 200000 50000# 4 cores"], 4),
+        "a comment in place of the period": ([": 200000 # 2 cores"], 2),
+        "no limit": ([": max 100000"], 0),
+        "an empty value": ([":"], 0),
+        "a later line keeps the period": ([": 50000 50000", ": 100000"], 2),
+        "an invalid period": ([": 100000 0"], 1),
+        "another file": ([".burst: 10000"], 3),
+    },
+)
+def test_a_raw_cpu_quota_overrides_cpulimit(endings, cpulimit):
+    lines = "".join(f"lxc.cgroup2.cpu.max{ending}\n" for ending in endings)
+    assert module.parse_section(f"{lines}cpulimit: 3").cpulimit == cpulimit
+
+
+@table(
     "text, is_set",
     {
         "missing": ("", False),
@@ -11691,7 +11725,7 @@ def test_a_randomly_damaged_report_does_not_affect_the_next():
 
 
 def test_random_damage_in_a_configuration_does_not_affect_a_later_setting():
-    keys = ["cores", "cpulimit", "memory", "rootfs", "mp0", "net0", "lxc.a"]
+    keys = ["cores", "cpulimit", "memory", "rootfs", "mp0", "net0", "lxc.a", "lxc.cgroup2.cpu.max"]
     pieces = [*(f"\n{key}: " for key in keys), "size=", "9" * 5000, *"019.,=:#%G []²٤\r\u2028"]
     for damage in random_texts(pieces):
         assert module.parse_section(f"{damage}\nswap: 7\n").swap == 7 * MIB, damage
