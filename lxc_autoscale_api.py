@@ -955,6 +955,9 @@ def warn_of_inherited_settings(change: Change, clone_id: int, ip: str) -> None:
         source = re.match(r"/(?!(dev|proc|sys)[/\s])\S*", value)
         if key == "lxc.mount.entry" and source:
             change.warn(f"VM {clone_id} shares {source[0]} on the host with its source ({key})")
+        if re.fullmatch(r"lxc\.net\.\d+\.type", key) and value == "phys":
+            cause = f"VM {clone_id} has its source's physical network card ({key}: {value})"
+            change.warn(f"{cause}; only one container at a time can run with that card")
     with suppress(ApiError):  # pct copies the firewall, too
         rules = read_pve(f"firewall/{clone_id}.fw", may_wait=False) if ip == "dhcp" else ""
         if re.search(r"(?im)^[ \t]*\[ipset +ipfilter-net0\]", rules):

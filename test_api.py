@@ -2337,6 +2337,20 @@ def test_a_host_directory_that_a_clone_shares_is_a_warning(api, entries, shared)
 
 
 @table(
+    "lines, cards",
+    {
+        "one card": (["lxc.net.1.type: phys", "lxc.net.1.link: eno2"], [1]),
+        "two cards": (["lxc.net.1.type = phys", "lxc.net.12.type: phys"], [1, 12]),
+        "a virtual card": (["lxc.net.1.type: macvlan", "lxc.net.1.link: phys"], []),
+    },
+)
+def test_a_clone_with_a_physical_network_card_starts_with_a_warning(api, lines, cards):
+    api.host.add(104, lines=lines)
+    warnings = [Mentions(105, f"lxc.net.{card}.type: phys", "only one") for card in cards]
+    assert_success(change(api, "clone"), CLONED, warned(warnings, STARTED_CLONE))
+
+
+@table(
     "source, parameters, fact",
     {
         "an address without net0": ({"net0": None}, {"ip": "dhcp"}, "net0"),
