@@ -6227,6 +6227,12 @@ def find_warnings(path: str, document: Document, new: Config) -> Iterator[str]:
         place = f"{path}:{document.lines['containers.allowed']}"
         warning = "containers.allowed has no items, so ALL containers may be changed"
         yield f"{place}: {warning}; write [] if that is intended"
+    for section, defaults in SECTIONS.items():
+        for declared in fields(defaults):
+            name = f"{section}.{declared.name}"
+            if document.values.get(name, []) in (None, "") and declared.default not in ("", ()):
+                warning = f"{name} has no value, so it defaults to {json.dumps(declared.default)}"
+                yield f"{path}:{document.lines[name]}: {warning}; write that if it is intended"
     if not new.authentication.enabled:
         place = f"{path}:{document.lines['authentication.enabled']}"
         danger = "anyone who reaches the port can destroy containers"

@@ -9502,7 +9502,7 @@ containers:
 CONFIG_WITH_QUOTES = """\
 server:
   port: "5000"
-  max_connections:
+  tls_key:
 authentication:
   enabled: "true"
   api_key: "0123456789abcdef-A"
@@ -9895,6 +9895,31 @@ def test_a_configuration_file_may_have_at_most_1_mb(check_config):
 def test_check_config_warns_if_allowed_has_no_items(check_config, lines, warning):
     result = check_config(MINIMAL_CONFIG + "containers:\n" + lines)
     assert (result.returncode, result.stdout, result.stderr) == (0, Mentions("FILE: ok"), warning)
+
+
+@table(
+    "section, line, default",
+    {
+        "a string": ("server", "host:", '"0.0.0.0"'),
+        "empty quotes": ("server", 'host: ""', '"0.0.0.0"'),
+        "a number": ("server", "max_connections:", "256"),
+        "zero": ("containers", "max_disk_gb:  # 100", "0"),
+        "a boolean": ("rate_limiting", "enabled: null", "true"),
+        "a list": ("server", "trusted_proxies:", '["127.0.0.1", "::1"]'),
+    },
+)
+def test_a_setting_without_a_value_warns_of_its_default(check_config, section, line, default):
+    name = line.partition(":")[0]
+    result = check_config(f"{MINIMAL_CONFIG}{section}:\n  {line}\n")
+    warning = Mentions(f"warning: FILE:4: {section}.{name} ", f" {default};")
+    assert (result.returncode, result.stderr.splitlines()) == (0, [warning])
+    written = check_config(f"{MINIMAL_CONFIG}{section}:\n  {name}: {default}\n")
+    assert accepted_keys(written) == [fingerprint(KEY_A)]
+
+
+def test_an_empty_list_in_brackets_is_a_value(check_config):
+    result = check_config(f"{MINIMAL_CONFIG}server:\n  trusted_proxies: []\n")
+    assert accepted_keys(result) == [fingerprint(KEY_A)]
 
 
 def test_allowed_without_items_allows_everything_and_is_logged_at_start_and_reload(start):
