@@ -10055,9 +10055,17 @@ def test_the_check_shows_the_vm_ids_of_a_role(check_config):
     assert result.stdout.splitlines() == ["FILE: ok", f"key {fingerprint(KEY_B)}, {rights}"]
 
 
-def test_a_role_without_changes_is_no_complete_configuration(check_config):
-    result = check_config(f"role_reader:\n  keys: [{KEY_B}]\n  changes: []\n")
-    assert (refused_lines(result), result.stderr) == ([1], Mentions("api_key is missing"))
+@table(
+    "text",
+    {
+        "read-only keys": f"authentication:\n  read_only_keys: [{KEY_B}]\n",
+        "a role without changes": f"role_reader:\n  keys: [{KEY_B}]\n  changes: []\n",
+    },
+)
+def test_keys_that_can_only_read_are_no_complete_configuration(check_config, text):
+    result = check_config(text)
+    error = Mentions("api_key is missing", "read-only keys alone")
+    assert (refused_lines(result), result.stderr) == ([1], error)
 
 
 @table(
