@@ -800,7 +800,8 @@ def refuse_unless_it_fits(change: Change, target_name: str | None) -> list[Stora
             needs[target.name] += fetch_copy_size(ct, name, source, target)
             # pct fstrim fails on a template, whose volumes are read-only.
             if source.kind == "lvmthin" and not ct.conf.is_template:
-                hint = f"; if the source has deleted much data, first run: pct fstrim {ct.vm_id}"
+                trim = f"first run this command, and do not interrupt it: pct fstrim {ct.vm_id}"
+                hint = f"; if the source has deleted much data, {trim}"
     for name, size in needs.items():
         free = fetch_free_space_or_report(ct.node, known[name])
         if free is None and known[name].kind == "lvmthin":

@@ -2906,7 +2906,8 @@ def test_fstrim_is_proposed_if_the_source_has_filled_the_pool_of_its_clone(api, 
     api.host.report_container(104, disk=5 * GIB if running else 0)
     api.host.fill_volume("pve/vm-104-disk-0", 64, 60)
     api.host.fill_pool("pve/data", 100)
-    assert_error(change(api, "clone"), 409, "nothing_done", error=Mentions("pct fstrim 104"))
+    error = Matches(".*not interrupt.*: pct fstrim 104")
+    assert_error(change(api, "clone"), 409, "nothing_done", error=error)
 
 
 def test_fstrim_is_not_proposed_for_a_source_on_another_kind_of_storage(api):
