@@ -232,7 +232,7 @@ def check_change(route: Endpoint, parameters: JSON) -> None:
         vm_id = parameters[name]
         if vm_id in rules.protected:
             raise ApiError(403, f"VM {vm_id} is protected (containers.protected)")
-        if vm_id in rules.clone_only and route.call is clone and name == "vm_id":
+        if vm_id in rules.clone_only and route.effect == "clones" and name == "vm_id":
             continue  # it is only the source of a clone
         if vm_id in rules.clone_only:
             raise ApiError(403, f"VM {vm_id} may only be cloned (containers.clone_only)")
@@ -276,6 +276,11 @@ class Endpoint:
     scales: Resource | None = None  # for /metrics; scaling gets the short timeout
     is_heavy: bool = False  # heavy changes share three quarters of proxmox.max_commands
     needs_quorum: bool = True
+    # What a change does to `vm_id`. The guards of shared volumes, ids and addresses rely on it.
+    # Of several effects, declare the most harmful one, which comes first in this list. "clones" is
+    # last because it lifts the guard of containers.clone_only, so it must leave `vm_id` unchanged.
+    # "rolls_back" needs the required parameter `snapshot_name`, and "starts" includes a reboot.
+    effect: Literal["destroys", "rolls_back", "starts", "clones"] | None = None
 
     def __call__(self, function: Function) -> Function:
         self.call: Callable[..., Any] = function
@@ -521,6 +526,7 @@ def create_snapshot(change: Change, vm_id: int, snapshot_name: str, description:
     "/snapshot/rollback",
     "Rolled back VM {vm_id} to snapshot '{snapshot_name}'",
     is_heavy=True,
+    effect="rolls_back",
 )
 def roll_back(change: Change, vm_id: int, snapshot_name: str) -> None:
     """Roll back to a snapshot. A running container is stopped and started again.
@@ -614,6 +620,7 @@ def delete_snapshot(change: Change, vm_id: int, snapshot_name: str) -> None:
     "/clone/create",
     "Cloned VM {vm_id} to new VM {new_vm_id} ({new_vm_name})",
     is_heavy=True,
+    effect="clones",
 )
 def clone(
     change: Change,
@@ -777,7 +784,7 @@ def free_ids() -> tuple[Iterator[int], str]:
     spare = {
         vm_id
         for role in config.roles.values()
-        if "/clone/create" in role.changes and "/clone/delete" in role.changes
+        if {"clones", "destroys"} <= {ENDPOINTS[path].effect for path in role.changes}
         for vm_id in role.vm_ids
     }
     if spare:
@@ -1116,7 +1123,7 @@ def fetch_activity(ct: Container, source: Container) -> str:
     if ct.node.name not in [node.name for node in cluster().managed_nodes()]:
         return "on a node that this daemon does not manage, and may be running"
     # Read the queue before the container. Otherwise a reboot could end unnoticed between the two.
-    calls = {each.route.call for each in operations.unfinished() if each.vm_id == ct.vm_id}
+    effects = {each.route.effect for each in operations.unfinished() if each.vm_id == ct.vm_id}
     ha = ha_state(ct.vm_id)
     now = fetch_container(ct.node, ct.vm_id)
     lock = now.conf.lock or ct.conf.lock  # after a migration, its old node has no configuration
@@ -1126,14 +1133,14 @@ def fetch_activity(ct: Container, source: Container) -> str:
         return f"down for a {lock} task, which may start it again"
     if ha and ha.wanted == "started":
         return "down, but Proxmox HA wants it started"
-    if calls & {start_container, reboot_container, roll_back}:
+    if "starts" in effects or "rolls_back" in effects:
         return "down, but another change may start it"
     if ct.vm_id == source.vm_id and source.runs:
         return "down, but it ran when the clone began"
     return ""
 
 
-@Endpoint("DELETE", "/clone/delete", "Deleted VM {vm_id}", is_heavy=True)
+@Endpoint("DELETE", "/clone/delete", "Deleted VM {vm_id}", is_heavy=True, effect="destroys")
 def delete_clone(change: Change, vm_id: int) -> None:
     """Destroy a container, running or stopped, whether or not it is a clone.
 
@@ -1185,7 +1192,7 @@ def root_disk_refusals(ct: Container) -> str:
     return any_of(*refusals)
 
 
-@Endpoint("POST", "/power/start", "Started VM {vm_id}")
+@Endpoint("POST", "/power/start", "Started VM {vm_id}", effect="starts")
 def start_container(change: Change, vm_id: int) -> None:
     """Start a container."""
     set_power(change, START, vm_id)
@@ -1206,7 +1213,7 @@ def shut_down_container(change: Change, vm_id: int, timeout: int = 60) -> None:
     set_power(change, SHUTDOWN, vm_id, timeout=timeout, forceStop=False)
 
 
-@Endpoint("POST", "/power/reboot", "Rebooted VM {vm_id}")
+@Endpoint("POST", "/power/reboot", "Rebooted VM {vm_id}", effect="starts")
 def reboot_container(change: Change, vm_id: int, timeout: int = 60) -> None:
     """Reboot a container, with a hard stop if it is still running after the timeout."""
     change.ct.refuse_if_locked(harmless="mounted")  # pct would stop it, and then fail to start it
@@ -1741,7 +1748,7 @@ def admit(operation: Operation, pending: list[Operation]) -> ApiError | None:
         with suppress(NoSuchContainer):  # that is reported when its turn has come
             operation.macs = find(operation.vm_id).mac_addresses()
         if operation.clone_id and operation.clone_id in guests():
-            deleted = [each.vm_id for each in pending if each.route.call is delete_clone]
+            deleted = [each.vm_id for each in pending if each.route.effect == "destroys"]
             operation.has_taken_id = operation.clone_id not in deleted
     except ApiError as error:
         return error
@@ -1788,10 +1795,10 @@ def refuse_if_replaced(ct: Container, operation: Operation) -> None:
 
 def volumes_at_risk(ct: Container, operation: Operation) -> set[VolumeID]:
     """Return the volumes that a rollback resets, whoever owns them, or that a deletion destroys."""
-    if operation.route.call is roll_back:
+    if operation.route.effect == "rolls_back":
         snapshot = ct.snapshots().get(operation.parameters["snapshot_name"])
         return snapshot.volumes(with_unused=False) if snapshot else set()
-    if operation.route.call is delete_clone:  # see destroy_lxc_container in PVE::LXC
+    if operation.route.effect == "destroys":  # see destroy_lxc_container in PVE::LXC
         volumes = ct.conf.volumes() | ct.conf_after_restart().volumes()
         # pct leaves the volumes of others. One whose owner is unknown may be the container's own.
         return {volume for volume in volumes if volume.owner in (ct.vm_id, None)}
@@ -1814,7 +1821,7 @@ def mounts_to_guard(at_risk: set[VolumeID], operation: Operation) -> list[tuple[
                 continue
             options = parse_properties(other.conf.values[key])
             only_reads = BOOLEANS.get(options.get("ro", "").lower())
-            is_harmed = route.call is delete_clone or not only_reads  # a reader loses no writes
+            is_harmed = route.effect == "destroys" or not only_reads  # a reader loses no writes
             if vm_id == volume.owner or (vm_id in protected and is_harmed):
                 mounts.append((other, disk.volume))
     return mounts
@@ -2045,7 +2052,7 @@ class OperationQueue:
                     operation.clone_id = vm_id
                     records.save(operation)
                     return
-                if users[vm_id].route.call is delete_clone:
+                if users[vm_id].route.effect == "destroys":
                     delay = f"it can be reused after {ID_REUSE_SECONDS} s"
                     refusal = f"The free id {vm_id} in {where} was just deleted; {delay}"
         raise ApiError(409, refusal)
@@ -4991,7 +4998,7 @@ def confine(key: str, route: Endpoint, parameters: JSON, pending: Sequence[Opera
 
     vm_id, new_id = parameters["vm_id"], parameters.get("new_vm_id")
     is_coming = any(each.clone_id == vm_id and each.pool == role.pool for each in pending)
-    reads_or_clones = route.method == "GET" or route.path == "/clone/create"
+    reads_or_clones = route.method == "GET" or route.effect == "clones"
     is_source = reads_or_clones and vm_id in config.containers.clone_only
     if pools.by_id.get(vm_id) != role.pool and not is_coming and not is_source:
         if vm_id not in guests():
@@ -6841,6 +6848,8 @@ def check_endpoints() -> None:
         first_two = list(inspect.signature(route.call).parameters)[:2]
         if first_two != ["change", "vm_id"] or not route.parameters.get("vm_id"):
             raise TypeError(f"{route.path} must take `change` first, and then a required `vm_id`")
+        if route.effect == "rolls_back" and not route.parameters.get("snapshot_name"):
+            raise TypeError(f"{route.path} rolls back, so it needs a required `snapshot_name`")
         if not route.success:
             raise TypeError(f"{route.path} is a change, so it needs a success message")
         if route.call.__annotations__.get("return") not in ("None", "Cloned"):

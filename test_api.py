@@ -619,6 +619,38 @@ def test_a_change_runs_its_commands_on_the_containers_node(cluster, node, case):
     assert os.listdir(host.directory / "tmp") == [], "no files remain on the other node"
 
 
+def effect_on_104(commands):
+    """Return the effect that an endpoint has to declare if it runs these command lines."""
+    temporary = "pct (del)?snapshot 104 autoscale_clone_"
+    lasting = "\n".join(line for line in commands if not re.match(temporary, line))
+    verbs = set(re.findall(r"(?m)^pct (\S+) 104\b", lasting))
+    if "destroy" in verbs:
+        return "destroys"
+    if "rollback" in verbs:
+        return "rolls_back"
+    if verbs & {"start", "reboot"}:
+        return "starts"
+    return "clones" if verbs == {"clone"} else None
+
+
+@pytest.mark.parametrize(
+    "path", [path for path, route in module.ENDPOINTS.items() if route.method != "GET"]
+)
+def test_an_endpoint_declares_the_effect_of_its_commands(start, path):
+    kinds = [kind for kind, (_, its_path, _) in CHANGES.items() if its_path == path]
+    assert kinds, f"CHANGES needs an entry for {path}"
+    commands = []
+    for kind in kinds:
+        responses = []
+        for running in False, True:
+            api = start()
+            api.host.add(104, running=running, snapshots=["old"])
+            responses.append(change(api, kind))
+            commands += api.host.changes()
+        assert any(response.status == 200 for response in responses), responses
+    assert module.ENDPOINTS[path].effect == effect_on_104(commands), commands
+
+
 @on_both_nodes
 @table(
     "kind, container, commands, fact",
@@ -794,6 +826,17 @@ def test_a_change_without_a_success_message_fails_at_import(tmp_path):
     (tmp_path / "slip.py").write_text(MODULE.read_text().replace(', "Started VM {vm_id}"', ""))
     result = run([sys.executable, "-IS", tmp_path / "slip.py", "--version"])
     error = Mentions("TypeError: /power/start", "success message")
+    assert (result.returncode, result.stderr) == (1, error)
+
+
+@table("parameter", {"missing": "", "optional": ", snapshot_name='old'"})
+def test_a_rollback_endpoint_without_a_snapshot_name_fails_at_import(tmp_path, parameter):
+    check = "\ncheck_endpoints()\n"
+    endpoint = "@Endpoint('POST', '/new', 'Done', effect='rolls_back')\n"
+    endpoint += f"def new(change, vm_id{parameter}) -> None: pass\n"
+    (tmp_path / "slip.py").write_text(MODULE.read_text().replace(check, endpoint + check))
+    result = run([sys.executable, "-IS", tmp_path / "slip.py", "--version"])
+    error = Mentions("TypeError: /new", "required `snapshot_name`")
     assert (result.returncode, result.stderr) == (1, error)
 
 
