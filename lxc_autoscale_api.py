@@ -1322,8 +1322,9 @@ def settle_through_ha(
 
 
 def ha_gave_up(vm_id: int) -> ApiError:
-    way_out = f"ha-manager set ct:{vm_id} --state disabled"
-    return ApiError(409, f"VM {vm_id} is in HA state error; to clear it, run: {way_out}")
+    clear = f"ha-manager set ct:{vm_id} --state disabled"  # its shutdown fails on a task's lock
+    way_out = f"wait for its tasks and any backup, and run: {clear}"
+    return ApiError(409, f"VM {vm_id} is in HA state error; to clear it, {way_out}")
 
 
 # States of a service from which HA may not settle soon.

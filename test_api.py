@@ -6851,7 +6851,7 @@ def test_a_start_that_fails_under_ha_is_an_error_with_advice_that_ha_accepts(
         request = api.background(change, api, kind)
         api.host.wait_until_held("ha-start", 104)
         assert change(api, "set", 105).status == 200
-    error = Mentions("ha-manager set ct:104 --state disabled")
+    error = Mentions("HA state error", "backup", "ha-manager set ct:104 --state disabled")
     assert_error(request.result(), 409, outcome, error=error, details=TEXT)
     assert "run on node" not in request.result().body["details"]
 
