@@ -6341,7 +6341,7 @@ def build_roles(
     if settings.enabled and not has_key_for_changes and not document.has_unknown_section:
         create = "to create a key, run: openssl rand -hex 32"
         credential = "a key from LoadCredential= cannot be checked until the service is started"
-        hint = ", and read-only keys alone are not enough" if roles else ""
+        hint = ", and read-only keys alone are not enough" if roles and not document.errors else ""
         document.reject("authentication.api_key", f"is missing ({credential}){hint}; {create}")
     return roles
 

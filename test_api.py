@@ -10112,6 +10112,13 @@ def test_keys_that_can_only_read_are_no_complete_configuration(check_config, tex
     assert (refused_lines(result), result.stderr) == ([1], error)
 
 
+@table("text", {"no key": "authentication:\n", "a mistyped role": ROLE.replace("/ram", "/memory")})
+def test_read_only_keys_are_not_blamed_for_other_errors(check_config, text):
+    result = check_config(text)
+    assert refused_lines(result)
+    assert "read-only" not in result.stderr
+
+
 @table(
     "text, line",
     {
