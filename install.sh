@@ -80,7 +80,8 @@ esac
 To replace that service, do this on $HOST only; on a migrated node, it would replace the API key:
   1. mv $SETTINGS $SETTINGS.flask
   2. $INSTALL  # creates a new configuration with a new API key
-  3. copy host, port, limits and keys of at least 16 characters from the old configuration
+  3. copy host, port and limits from the old configuration; copy a key only if you generated it
+     yourself (never an example key) and it has at least 16 characters
   4. $RESTART"
 
 ### Remove

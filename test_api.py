@@ -9912,6 +9912,33 @@ def test_a_key_that_is_an_unexpanded_variable_loads_with_a_warning(check_config,
     assert "VAULT" not in result.stderr
 
 
+@pytest.mark.parametrize(
+    "key",
+    [
+        "your-secret-key-here",
+        "YourGeneratedKeyHere",
+        "PUT_YOUR_API_KEY_HERE",
+        "change-me-in-production",
+        "changeme12345678",
+        "secret-key-change_this",
+        "REPLACE_ME_BEFORE_USE",
+        "replace-with-a-random-key",
+        "a1b2c3d4e5f6g7h8i9j0",
+    ],
+)
+def test_an_example_key_loads_with_a_warning(check_config, key):
+    result = check_config(f"authentication:\n  api_key: {key}\n")
+    warning = Mentions("warning", fingerprint(key), "replace it")
+    assert (result.returncode, result.stderr.splitlines()) == (0, [warning])
+    assert key not in result.stdout + result.stderr
+
+
+@pytest.mark.parametrize("prefix", ["exchange-metrics-", "change-cores-", "70a1b2c3d4"])
+def test_a_key_that_only_shares_letters_with_an_example_gets_no_warning(check_config, prefix):
+    result = check_config(f"authentication:\n  api_key: {prefix}5f0c9d1be2a37468\n")
+    assert (result.returncode, result.stderr) == (0, "")
+
+
 def test_a_tab_in_a_comment_is_not_blamed(check_config):
     result = check_config(MINIMAL_CONFIG + "server:\n  port: 99999 #\tmine\n")
     assert (refused_lines(result), "tab" in result.stderr) == ([4], False)
