@@ -1238,7 +1238,7 @@ def set_power(change: Change, command: Command, vm_id: int, **options: Any) -> N
         return
     try:
         step = change.pct(command, vm_id=vm_id, **options)
-        wait_until(change, vm_id, runs, step)
+        wait_until(change, vm_id, runs, step, options.get("timeout", 0))
     except ApiError as error:
         if is_settled(change, vm_id, runs):  # somebody else was quicker
             change.warn(error.message)
@@ -1274,11 +1274,11 @@ def wait_out_start(change: Change, vm_id: int) -> Container:
     raise ApiError(409, f"A start of VM {vm_id} is still under way after {seconds} s")
 
 
-def wait_until(change: Change, vm_id: int, runs: bool, step: Step) -> None:
+def wait_until(change: Change, vm_id: int, runs: bool, step: Step, timeout: int = 0) -> None:
     """Wait until a container is running or stopped: pct may exit 0 although it is not."""
     last_down[vm_id] = time.time()  # a reboot or a rollback stops it between two looks
     if "Requesting HA" in step.printed or change.read(ha_state, vm_id):
-        settle_through_ha(change, vm_id, runs, is_requested=True)
+        settle_through_ha(change, vm_id, runs, timeout, is_requested=True)
         return
     for _ in attempts(STATE_SECONDS, POLL_SECONDS):
         ct = wait_out_start(change, vm_id) if runs else change.fetch_now(vm_id)
@@ -1296,7 +1296,7 @@ def settle_through_ha(
     A `timeout` of 0 is a hard stop. Return whether a request was necessary.
     """
     goal = "started" if runs else "stopped"
-    for _ in attempts(HA_SECONDS + timeout, POLL_SECONDS):
+    for _ in attempts(HA_SECONDS + 2 * timeout, POLL_SECONDS):  # vm_stop in PVE::LXC waits twice
         ha = change.read(ha_state, vm_id)  # None if HA has let go of the container
         ct = change.fetch_now(vm_id)
         is_reached = ct.has_processes if runs else not ct.runs

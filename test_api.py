@@ -6947,6 +6947,24 @@ def test_the_outcome_is_unknown_if_ha_does_not_act_in_time(start):
     assert api.host.changes() == [HA_STOP], "HA gets the request only once"
 
 
+@table(
+    "settings, outcome",
+    {
+        "under HA": (RUNNING_UNDER_HA, "unknown"),
+        "pct passes it to HA": ({"running": True}, "incomplete"),
+    },
+)
+def test_ha_gets_twice_the_timeout_for_a_shutdown(start, settings, outcome):
+    api = start(constants={"HA_SECONDS": 0})
+    api.host.add(104, **settings)
+    api.host.inject("shutdown", 104, exit_status=0, stdout="Requesting HA stop for CT 104\n")
+    started = time.monotonic()
+    with api.host.hold("ha", 104):
+        response = change(api, "shutdown", timeout=3)
+        assert time.monotonic() - started >= 6
+    assert_error(response, 500, outcome, error=Mentions("HA", "in time"), details=TEXT)
+
+
 @table("command, running", {"start": ("start", False), "stop": ("stop", True)})
 def test_a_request_that_pct_passes_to_ha_is_awaited(start, command, running):
     api = start(constants={"STATE_SECONDS": 0})
