@@ -3515,7 +3515,8 @@ def parse_section(text: str) -> Section:
         if line.startswith("#"):
             comments.append(unquote(line[1:]))
         elif found := RAW_LINE.fullmatch(line):
-            raw_lines.append((found[1], found[2].strip()))
+            # LXC removes one matching pair of quotes (parse_line in confile.c).
+            raw_lines.append((found[1], re.sub(r"""^(["'])(.*)\1$""", r"\2", found[2].strip())))
         elif found := SETTING_LINE.fullmatch(line):
             values[found[1]] = found[2].strip()
     values.pop("meta", None)  # this is not a setting, but an identity that pct adds at any write

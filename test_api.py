@@ -2070,6 +2070,7 @@ def test_the_warning_names_all_shared_addresses_and_no_other(api):
         "IPv4": ("lxc.net.0.ipv4.address: 192.0.2.1/24", "192.0.2.1"),
         "IPv6": ("lxc.net.10.ipv6.address = 2001:DB8::1/64", "2001:db8::1"),
         "with a broadcast address": ("lxc.net.1.ipv4.address: 10.0.0.1 10.0.0.255", "10.0.0.1"),
+        "in quotes": ('lxc.net.0.ipv4.address: "192.0.2.1/24"', "192.0.2.1"),
         "a placeholder for DHCP": ("lxc.net.0.ipv4.address: 0.0.0.0/24", None),
         "a gateway": ("lxc.net.0.ipv4.gateway: 192.0.2.1", None),
     },
@@ -2384,6 +2385,7 @@ def test_a_host_directory_that_a_clone_shares_is_a_warning(api, entries, shared)
     {
         "one card": (["lxc.net.1.type: phys", "lxc.net.1.link: eno2"], [1]),
         "two cards": (["lxc.net.1.type = phys", "lxc.net.12.type: phys"], [1, 12]),
+        "in quotes": (["lxc.net.1.type: 'phys'"], [1]),
         "a virtual card": (["lxc.net.1.type: macvlan", "lxc.net.1.link: phys"], []),
     },
 )
@@ -11591,9 +11593,28 @@ def test_the_lines_of_a_section_are_read_as_proxmox_reads_them(text, name, expec
 
 
 @table(
+    "written, value",
+    {
+        "double quotes": (' "/srv/a a" ', "/srv/a a"),
+        "single quotes": ("'/srv/a a'", "/srv/a a"),
+        "two pairs": ("''a''", "'a'"),
+        "an empty pair": ('""', ""),
+        "a lone quote": ('"', '"'),
+        "different quotes": ("'a\"", "'a\""),
+        "around the first word": ('"a" b', '"a" b'),
+        "around the last word": ('a "b"', 'a "b"'),
+    },
+)
+def test_a_raw_value_loses_one_matching_pair_of_quotes(written, value):
+    section = module.parse_section(f"lxc.mount.entry: {written}")
+    assert section.raw_lines == [("lxc.mount.entry", value)]
+
+
+@table(
     "endings, cpulimit",
     {
         "quota and period": ([": 200000 50000"], 4),
+        "in quotes": ([': "200000 50000"'], 4),
         "the default period": ([": 25000"], 0.25),
         "other separators": ([" = 200000 \t50000"], 4),
         "a comment after the period": ([": 200000 50000# 4 cores"], 4),
