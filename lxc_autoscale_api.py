@@ -6247,11 +6247,11 @@ def find_warnings(path: str, document: Document, new: Config) -> Iterator[str]:
         place = f"{path}:{document.lines['authentication.enabled']}"
         danger = "anyone who reaches the port can destroy containers"
         yield f"{place}: with this setting, authentication is off: {danger}"
-    example = r"(?i)(?<![a-z0-9])(your|change[-_]?(me|this)|replace[-_]?(me|with)|a1b2c3d4)"
+    example = r"(?i)(?<![a-z0-9])(your|change[-_]?(me(?!mory)|this)|replace[-_]?(me|with)|a1b2c3d4)"
     for key in new.roles:
         if re.search(example, key) or re.search(r"\$[{(]|\{\{.+\}\}|^\$\w+$|^%\w+%$|^<.*>$", key):
-            warning = "looks like an example or a variable, but that very text is the key"
-            advice = "replace it with the output of: openssl rand -hex 32"
+            warning = "looks like an example, or like a variable, which this file does not expand"
+            advice = "that very text is the key, so replace it (openssl rand -hex 32)"
             yield f"{path}: key {fingerprint(key)} {warning}; {advice}"
 
 

@@ -9953,7 +9953,7 @@ def test_an_example_key_loads_with_a_warning(check_config, key):
     assert key not in result.stdout + result.stderr
 
 
-@pytest.mark.parametrize("prefix", ["exchange-metrics-", "change-cores-", "70a1b2c3d4"])
+@pytest.mark.parametrize("prefix", ["exchange-metrics-", "change-memory-", "70a1b2c3d4"])
 def test_a_key_that_only_shares_letters_with_an_example_gets_no_warning(check_config, prefix):
     result = check_config(f"authentication:\n  api_key: {prefix}5f0c9d1be2a37468\n")
     assert (result.returncode, result.stderr) == (0, "")
