@@ -10751,9 +10751,10 @@ def test_uptime_is_the_age_of_the_containers_init(api, request):
 
 def test_a_container_has_no_addresses_until_its_own_interface_has_one(api, network, init_pid):
     """Its interface eth1 only has an address that another machine uses, too."""
-    # Otherwise duplicate address detection begins up to a second later.
-    delay_path = "/proc/sys/net/ipv6/conf/default/router_solicitation_delay"
-    network.run("sh", "-c", f"echo 0 2>/dev/null >{delay_path} || true")
+    # Probe for a duplicate address at once, and repeatedly: a new link can lose the first probe.
+    for name, value in ("router_solicitation_delay", 0), ("dad_transmits", 60):
+        path = f"/proc/sys/net/ipv6/conf/default/{name}"
+        network.run("sh", "-c", f"echo {value} 2>/dev/null >{path} || true")
     network.ip(
         "route delete default",
         "link add eth1 type veth peer name other",
