@@ -1274,11 +1274,11 @@ def wait_out_start(change: Change, vm_id: int) -> Container:
     raise ApiError(409, f"A start of VM {vm_id} is still under way after {seconds} s")
 
 
-def wait_until(change: Change, vm_id: int, runs: bool, step: Step, timeout: int = 0) -> None:
+def wait_until(change: Change, vm_id: int, runs: bool, step: Step, stop_timeout: int = 0) -> None:
     """Wait until a container is running or stopped: pct may exit 0 although it is not."""
     last_down[vm_id] = time.time()  # a reboot or a rollback stops it between two looks
     if "Requesting HA" in step.printed or change.read(ha_state, vm_id):
-        settle_through_ha(change, vm_id, runs, timeout, is_requested=True)
+        settle_through_ha(change, vm_id, runs, stop_timeout, is_requested=True)
         return
     for _ in attempts(STATE_SECONDS, POLL_SECONDS):
         ct = wait_out_start(change, vm_id) if runs else change.fetch_now(vm_id)
@@ -3515,8 +3515,10 @@ def parse_section(text: str) -> Section:
         if line.startswith("#"):
             comments.append(unquote(line[1:]))
         elif found := RAW_LINE.fullmatch(line):
-            # LXC removes one matching pair of quotes (parse_line in confile.c).
-            raw_lines.append((found[1], re.sub(r"""^(["'])(.*)\1$""", r"\2", found[2].strip())))
+            value = found[2].strip()
+            if len(value) > 1 and value[0] in "\"'" and value[-1] == value[0]:
+                value = value[1:-1]  # LXC removes one pair of quotes (parse_line in confile.c)
+            raw_lines.append((found[1], value))
         elif found := SETTING_LINE.fullmatch(line):
             values[found[1]] = found[2].strip()
     values.pop("meta", None)  # this is not a setting, but an identity that pct adds at any write
@@ -6248,10 +6250,11 @@ def find_warnings(path: str, document: Document, new: Config) -> Iterator[str]:
         danger = "anyone who reaches the port can destroy containers"
         yield f"{place}: with this setting, authentication is off: {danger}"
     example = r"(?i)(?<![a-z0-9])(your|change[-_]?(me(?!mory)|this)|replace[-_]?(me|with)|a1b2c3d4)"
+    variable = r"\$[{(]|\{\{.+\}\}|^\$\w+$|^%\w+%$|^<.*>$"
     for key in new.roles:
-        if re.search(example, key) or re.search(r"\$[{(]|\{\{.+\}\}|^\$\w+$|^%\w+%$|^<.*>$", key):
-            warning = "looks like an example, or like a variable, which this file does not expand"
-            advice = "that very text is the key, so replace it (openssl rand -hex 32)"
+        if re.search(example, key) or re.search(variable, key):
+            warning = "looks like an example or a variable, but that very text is the key"
+            advice = "replace it (openssl rand -hex 32); nothing in this file is expanded"
             yield f"{path}: key {fingerprint(key)} {warning}; {advice}"
 
 
