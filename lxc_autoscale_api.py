@@ -990,7 +990,8 @@ def why_guest_may_set_address(conf: Section, clone_ip: str) -> str | None:
 
 def set_address(change: Change, vm_id: int, ip: str, gateway: str) -> None:
     """Change only the addresses in net0. Without its hwaddr, pct would generate a new one."""
-    options = dict(change.fetch_now(vm_id).conf.networks["net0"])
+    networks = change.fetch_now(vm_id).conf.networks
+    options = dict(networks["net0"])
     version, other = ("6", "") if ":" in ip else ("", "6")  # suffixes of the options ip and gw
     other_ip = options.get(f"ip{other}", "")
     if "/" in other_ip:  # that static address belongs to the source
@@ -1004,12 +1005,17 @@ def set_address(change: Change, vm_id: int, ip: str, gateway: str) -> None:
         cause = f"{other_ip} belongs to its source, and was removed"
         family = "IPv6" if ":" in other_ip else "IPv4"
         change.warn(f"VM {vm_id} has no {family} address in net0: {cause}")
+    uplinks = {key: net for key, net in networks.items() if key != "net0" and f"gw{version}" in net}
+    if gateway and uplinks:  # even with link_down, the guest tries to add both default routes
+        names = " and ".join(uplinks)
+        change.warn(f"VM {vm_id} has gateways in net0 and {names}, which can break its network")
     if ip == "dhcp" or gateway:
         return
     inherited = options.get(f"gw{version}")
-    if not inherited:
-        change.warn(f"VM {vm_id} has a static address but no gateway")
-    elif not is_on_link(inherited, ip):
+    has_uplink = any(not BOOLEANS.get(net.get("link_down", "").lower()) for net in uplinks.values())
+    if not inherited and not has_uplink:
+        change.warn(f"VM {vm_id} has a static address but no gateway in net0")
+    elif inherited and not is_on_link(inherited, ip):
         change.warn(f"VM {vm_id} has its source's gateway {inherited}, which is outside {ip}")
 
 

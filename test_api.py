@@ -2117,6 +2117,47 @@ def test_a_clone_with_dhcp_reads_no_other_configuration(api, starts, data):
     assert_success(change(api, "clone", start=starts), CLONED, data)
 
 
+NO_GATEWAY = Mentions(105, "no gateway in net0")
+TWO_GATEWAYS = Mentions(105, "gateways in net0 and net1,", "can break its network")
+
+
+@table(
+    "interfaces, sends_gateway, warnings",
+    {
+        "on net1": ({1: "{gw}"}, False, []),
+        "on none": ({1: "ip=dhcp"}, False, [NO_GATEWAY]),
+        "of the other IP version": ({1: "{other_gw}"}, False, [NO_GATEWAY]),
+        "disconnected": ({1: "{gw},link_down=1"}, False, [NO_GATEWAY]),
+        "disconnected by hand": ({1: "{gw},link_down=Yes"}, False, [NO_GATEWAY]),
+        "connected again": ({1: "{gw},link_down=0"}, False, []),
+        "one of two is connected": ({1: "{gw},link_down=1", 10: "{gw}"}, False, []),
+        "also inherited in net0": ({0: "{gw}", 1: "{gw}"}, False, [Mentions("is outside")]),
+        "sent in place of net0's": ({0: "{gw}", 1: "ip=dhcp"}, True, []),
+        "sent beside one": ({1: "{gw}"}, True, [TWO_GATEWAYS]),
+        "sent beside two": ({1: "{gw}", 2: "{gw}"}, True, [Mentions("net0 and net1 and net2,")]),
+        "sent beside a disconnected one": ({1: "{gw},link_down=1"}, True, [TWO_GATEWAYS]),
+        "sent beside the other IP version": ({1: "{other_gw}"}, True, []),
+    },
+)
+@table(
+    "ip, gateway, gw, other_gw",
+    {
+        "IPv4": ("10.0.0.5/24", "10.0.0.1", "gw=10.1.0.1", "gw6=fd01::1"),
+        "IPv6": ("fd00::5/64", "fd00::1", "gw6=fd01::1", "gw=10.1.0.1"),
+    },
+)
+def test_a_clones_warnings_count_the_gateways_of_all_interfaces(
+    api, interfaces, sends_gateway, warnings, ip, gateway, gw, other_gw
+):
+    networks = {
+        f"net{number}": f"name=eth{number},ip6=auto," + options.format(gw=gw, other_gw=other_gw)
+        for number, options in interfaces.items()
+    }
+    api.host.add(104, **networks)
+    response = change(api, "clone", ip=ip, gateway=gateway if sends_gateway else None)
+    assert_success(response, CLONED, warned(warnings, STARTED_CLONE))
+
+
 @table(
     "source, parameters, address",
     {
@@ -2141,8 +2182,9 @@ def test_the_address_of_a_clones_gateway_is_in_use(
 ):
     api.host.add(104, **source)
     response = change(api, "clone", start=starts, **parameters)
-    warning = Mentions(f"shares {address} with its gateway;")
-    assert_success(response, CLONED, {"vm_id": 105, "started": started, "warnings": [warning]})
+    warnings = [TWO_GATEWAYS] if "net1" in source else []
+    warnings.append(Mentions(f"shares {address} with its gateway;"))
+    assert_success(response, CLONED, {"vm_id": 105, "started": started, "warnings": warnings})
     assert api.host.is_running(105) == started
 
 
@@ -2221,8 +2263,9 @@ def test_a_nodes_address_that_the_source_has_too_is_no_warning(cluster):
 def test_a_clone_may_be_its_own_gateway_if_its_source_is(api, address, starts):
     api.host.add(104, running=True, net0=static_net("192.0.2.1"), net1="name=eth1,gw=10.0.0.1")
     response = change(api, "clone", ip=f"{address}/24", gateway=address)
-    warning = Mentions("not started", f"{address} with its gateway;")
-    assert_success(response, CLONED, STARTED_CLONE if starts else warned([warning], STOPPED_CLONE))
+    in_use = [] if starts else [Mentions("not started", f"{address} with its gateway;")]
+    data = {"vm_id": 105, "started": starts, "warnings": [TWO_GATEWAYS, *in_use]}
+    assert_success(response, CLONED, data)
 
 
 @table(
