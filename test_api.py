@@ -13395,6 +13395,13 @@ def test_the_configuration_of_the_flask_service_is_left_alone(installer, section
     assert (installer.files(), installer.systemctl_calls()) == ({CONFIG_FILE: config}, [])
 
 
+def test_the_installer_points_to_the_manual_above_its_migration_steps(installer):
+    installer.write(CONFIG_FILE, "lxc:\n")
+    above, _ = installer.run().stderr.split("\n  1. ")
+    assert above == Mentions('"Migrating"', "docs/upgrades.md", "autoscaler", "new key")
+    assert "\n## Migrating " in read_page("upgrades")
+
+
 @table(
     "arguments",
     {
