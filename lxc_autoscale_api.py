@@ -541,8 +541,9 @@ def roll_back(change: Change, vm_id: int, snapshot_name: str) -> None:
     Under HA, the daemon stops a running container before it asks Proxmox for the rollback. So the
     container is restarted even if Proxmox then refuses, for example because a storage is offline,
     or because another tool has taken a newer ZFS snapshot, which the daemon cannot see. If one of
-    the commands may still be running, the daemon does not ask HA for the start, and `details` has
-    that command instead.
+    the commands may still be running, or the container is locked by then, as by a backup, the
+    daemon does not ask HA for the start. The container then stays stopped, even after a 200, and
+    `details` or a warning has the command that starts it.
 
     On ZFS, a rollback that fails midway leaves the container stopped. While Ceph is down, changes
     fail after 1 to 5 minutes, and a rollback leaves the container stopped and locked.
@@ -3195,7 +3196,10 @@ def in_unit(value: float | None, unit: float) -> float | None:
 @Endpoint("GET", "/resource/vm/config")
 @taking_turns()
 def show_config(vm_id: int) -> Success[ContainerConfig]:
-    """Show a container's allocated resources, and the limits for scaling it."""
+    """Show a container's allocated resources, and the limits for scaling it.
+
+    `cores`, `memory_mb`, `swap_mb` and `hostname` include pending changes.
+    """
     ct = find(vm_id)
     pending = ct.conf_after_restart()
     size = in_unit(ct.conf.size("rootfs"), GIB)

@@ -82,9 +82,10 @@ containers:
   allowed: []
   # Containers that can be cloned, even if allowed omits them, but not changed in any other way.
   clone_only: []
-  # Maximum number of cores that a request may set.
+  # Maximum number of cores that a request may set. The default is also the highest valid value.
   max_cores: 128
-  # Maximum memory, and maximum swap, that a request may set, in MB.
+  # Maximum memory, and maximum swap, that a request may set, in MB. The default is also the
+  # highest valid value.
   max_memory_mb: 1048576
   # Maximum size to which a request may grow a root disk or a mount point, in GB. 0 means no limit.
   max_disk_gb: 0
