@@ -50,6 +50,7 @@ import textwrap
 import time
 from collections import namedtuple
 from pathlib import Path
+from types import SimpleNamespace
 from unittest.mock import ANY
 
 if __name__ == "__main__":
@@ -7648,6 +7649,18 @@ def test_a_container_can_be_stopped_while_all_commands_hang(start):
             api.host.wait_until_held("stop", vm_id)
 
 
+@table("waited, has_room", {"just arrived": (0, False), "has waited long": (900, True)})
+def test_only_a_change_that_has_waited_long_gets_a_spare_command(monkeypatch, waited, has_room):
+    def stop(**times):
+        return SimpleNamespace(route=module.ENDPOINTS["/power/stop"], **times)
+
+    monkeypatch.setattr(module, "SLOW_SECONDS", 600)
+    now = time.monotonic()
+    hanging, recent = stop(busy_since=now - 900), stop(busy_since=now)
+    blockers = module.commands_in_the_way(stop(arrived=now - waited), [hanging, recent], limit=1)
+    assert blockers == ([] if has_room else [recent])
+
+
 def test_a_heavy_change_gives_up_while_all_commands_hang(start):
     api = start(constants={"SLOW_SECONDS": 0, "TURN_SECONDS": 0}, proxmox={"max_commands": 1})
     api.host.add_many([104, 105])
@@ -8216,6 +8229,24 @@ def test_a_queued_record_that_cannot_be_updated_is_deleted(api):
             path.symlink_to("/dev/full")
         api.host.wait_until_held("resize", 104)
         assert not path.is_symlink()
+    wait_for_states(api, ["done", "done"])
+
+
+# Like a read-only file system, this refuses to delete a record even if there is none.
+READ_ONLY_DISK = """
+import errno, os, sys
+def before(event, arguments):
+    if event in ("open", "os.remove") and str(arguments[0]).endswith(".jsonl"):
+        raise OSError(errno.EROFS, os.strerror(errno.EROFS))
+sys.addaudithook(before)
+"""
+
+
+def test_a_queued_change_goes_on_if_a_read_only_disk_has_no_record_of_it(start):
+    api = start(command=released_after(READ_ONLY_DISK))
+    with queued_resize(api) as path:
+        # Both the creation of the record and its line "queued" must have failed.
+        wait_until(lambda: api.log("error_log").count(f"{path} cannot be written") == 2)
     wait_for_states(api, ["done", "done"])
 
 
@@ -9527,7 +9558,7 @@ def test_logs_are_private_and_contain_no_keys_or_control_characters(start):
     assert change(api, "set").status == 500
     assert api.stop() == 0
 
-    assert "is odd" in api.log("error_log")
+    assert "[2J [API key] is odd" in api.log("error_log")
     assert " INFO " not in api.log("error_log")
     for name in ("log_file", "access_log", "error_log"):
         text = api.log(name)
@@ -11357,6 +11388,17 @@ def test_routes_and_openapi_list_the_same_endpoints(api, openapi):
         for path, methods in document["paths"].items()
     ]
     assert api.get("/routes").body == {"status": "success", "routes": routes}
+
+
+def test_openapi_requires_a_key_everywhere_but_on_the_open_paths(openapi):
+    exceptions = {
+        path: operation["security"]
+        for path, methods in openapi["paths"].items()
+        for operation in methods.values()
+        if "security" in operation
+    }
+    assert openapi["security"] == [{"header": []}]
+    assert exceptions == {"/": [], "/health/check": [], "/metrics": [{}, {"header": []}]}
 
 
 def test_the_page_is_a_table_of_every_endpoint_and_has_no_script(api):
