@@ -1249,8 +1249,8 @@ def set_power(change: Change, command: Command, vm_id: int, **options: Any) -> N
     except ApiError as error:
         if is_settled(change, vm_id, runs):  # somebody else was quicker
             change.warn(error.message)
-        elif re.search(NO_PID, error.message):  # an OCI image that runs a job
-            message = f"VM {vm_id} started, and exited at once"
+        elif re.search(NO_PID, error.message):
+            message = f"VM {vm_id} is not running: either it did not start, or it exited at once"
             raise ApiError(500, message, error.details) from None
         else:
             raise
@@ -2438,7 +2438,9 @@ NOT_CLONED = any_of(SOURCE_REFUSED, ID_REFUSED)
 CONFIG_LOCK = r"^can't lock file '[^']*/pve-config-"
 MIGRATION_LOCK = r"^can't lock file '[^']*/pve-migrate-"  # a replication holds it, too
 NO_WORKER = "start(ing)? worker failed"  # pct could not fork its task (PVE::RESTEnvironment)
-NO_PID = "unable to get PID for CT|pid fd$"  # after a start: the container ran, and has exited
+# After a start, this has two causes: the container ran and has exited, like an OCI image's job, or
+# nothing was started, because the systemd unit of its previous run was still ending.
+NO_PID = "unable to get PID for CT|pid fd$"
 NO_HOTPLUG = "unable to hotplug"  # not the word alone, which a refused name may contain
 # pct gave up waiting, or could not write its list of tasks. What it began may go on.
 GAVE_UP = any_of("(?<!- )got timeout", "command timed out", "monitor socket", "/pve/tasks/")

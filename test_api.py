@@ -5942,6 +5942,13 @@ def test_a_failure_with_a_possible_effect_is_incomplete(
     assert_error(response, status, "incomplete", details=Mentions(stderr, "pct "))
 
 
+@pytest.mark.parametrize("stderr", [NO_PID, "failed to open /proc/7 pid fd"], ids=["PID", "pid fd"])
+def test_a_start_that_finds_no_process_names_both_causes(fail_change, stderr):
+    response = fail_change("start", False, stderr, {})
+    error = "VM 104 is not running: either it did not start, or it exited at once"
+    assert_error(response, 500, "incomplete", error=error, details=Mentions(stderr))
+
+
 @table(
     "kind, running, stderr, fault, status",
     {
