@@ -1009,10 +1009,14 @@ def set_address(change: Change, vm_id: int, ip: str, gateway: str) -> None:
     uplinks = {key: net for key, net in networks.items() if key != "net0" and f"gw{version}" in net}
     if gateway and uplinks:  # even with link_down, the guest tries to add both default routes
         names = " and ".join(uplinks)
-        change.warn(f"VM {vm_id} has gateways in net0 and {names}, which can break its network")
+        cause = f"VM {vm_id} has gateways in net0 and {names}, which can break its network"
+        change.warn(f"{cause}; remove all but one, and only while the clone is stopped")
     if ip == "dhcp" or gateway:
         return
     inherited = options.get(f"gw{version}")
+    addresses = {key: net.get(f"ip{version}", "") for key, net in networks.items()}
+    if "/" in addresses["net0"]:  # otherwise, the source's only route may have come from net0
+        uplinks |= {key: networks[key] for key in networks if addresses[key] in ("dhcp", "auto")}
     has_uplink = any(not BOOLEANS.get(net.get("link_down", "").lower()) for net in uplinks.values())
     if not inherited and not has_uplink:
         change.warn(f"VM {vm_id} has a static address but no gateway in net0")

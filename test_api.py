@@ -2119,7 +2119,9 @@ def test_a_clone_with_dhcp_reads_no_other_configuration(api, starts, data):
 
 
 NO_GATEWAY = Mentions(105, "no gateway in net0")
-TWO_GATEWAYS = Mentions(105, "gateways in net0 and net1,", "can break its network")
+TWO_GATEWAYS = Mentions(
+    105, "gateways in net0 and net1,", "can break its network", "only while the clone is stopped"
+)
 
 
 @table(
@@ -2157,6 +2159,36 @@ def test_a_clones_warnings_count_the_gateways_of_all_interfaces(
     api.host.add(104, **networks)
     response = change(api, "clone", ip=ip, gateway=gateway if sends_gateway else None)
     assert_success(response, CLONED, warned(warnings, STARTED_CLONE))
+
+
+NEW_IPV4, NEW_IPV6 = {"ip": "10.0.0.5/24"}, {"ip": "fd00::5/64"}
+
+
+@table(
+    "net0, net1, parameters, warnings",
+    {
+        "DHCP": ("ip=10.0.0.4/24", "ip=dhcp", NEW_IPV4, []),
+        "DHCPv6": ("ip6=fd00::4/64", "ip6=dhcp", NEW_IPV6, []),
+        "SLAAC": ("ip6=fd00::4/64", "ip6=auto", NEW_IPV6, []),
+        "manual": ("ip=10.0.0.4/24", "ip=manual", NEW_IPV4, [NO_GATEWAY]),
+        "disconnected": ("ip=10.0.0.4/24", "ip=dhcp,link_down=1", NEW_IPV4, [NO_GATEWAY]),
+        "only for IPv6": ("ip=10.0.0.4/24", "ip6=dhcp", NEW_IPV4, [NO_GATEWAY]),
+        "only for IPv4": ("ip6=fd00::4/64", "ip=dhcp", NEW_IPV6, [NO_GATEWAY]),
+        "net0 had a lease": ("ip=dhcp", "ip=dhcp", NEW_IPV4, [NO_GATEWAY]),
+        "net0 was static only for IPv4": (
+            "ip=10.0.0.4/24,ip6=auto",
+            "ip6=auto",
+            NEW_IPV6,
+            [Mentions("no IPv4"), NO_GATEWAY],
+        ),
+        "a gateway is sent": ("ip=10.0.0.4/24", "ip=dhcp", {**NEW_IPV4, "gateway": "10.0.0.1"}, []),
+    },
+)
+def test_a_dynamic_interface_beside_a_static_net0_makes_a_gateway_unnecessary(
+    api, net0, net1, parameters, warnings
+):
+    api.host.add(104, net0=f"name=eth0,{net0}", net1=f"name=eth1,{net1}")
+    assert_success(change(api, "clone", **parameters), CLONED, warned(warnings, STARTED_CLONE))
 
 
 @table(
