@@ -542,8 +542,8 @@ def roll_back(change: Change, vm_id: int, snapshot_name: str) -> None:
     container is restarted even if Proxmox then refuses, for example because a storage is offline,
     or because another tool has taken a newer ZFS snapshot, which the daemon cannot see. If one of
     the commands may still be running, or the container has been locked meanwhile, as by a backup,
-    the daemon does not ask HA for the start. The container then stays stopped, even after a 200,
-    and `details` or a warning has the command that starts it.
+    the daemon does not ask HA for the start. But `pct` may already have asked, so check whether the
+    container runs, even after a 200. `details` or a warning has the command that starts it.
 
     On ZFS, a rollback that fails midway leaves the container stopped. While Ceph is down, changes
     fail after 1 to 5 minutes, and a rollback leaves the container stopped and locked.
