@@ -11365,6 +11365,44 @@ def test_the_manuals_alerts_name_the_containers_that_are_in_trouble(tmp_path):
 
 
 @needs("promtool")
+@table(
+    "endpoint, status, counts, fires_at",  # one count for each five minutes
+    {
+        "replaced key": ("/resource/vm/status", 401, "1+15x24", [65, 90, 120]),
+        "corrected after 90 minutes": ("/resource/vm/status", 401, "1+15x18 271+0x5", [65, 90]),
+        "corrected after 20 minutes": ("/resource/vm/status", 401, "1+15x4 61+0x19", []),
+        "invalid": ("/scale/cores", 400, "1+15x24", [65, 90, 120]),
+        "rate limit": ("/scale/cores", 429, "1+15x24", [65, 90, 120]),
+        "every 10 minutes": ("/scale/cores", 403, "1 2 2 3 3 4 4 5 5 6 6 7 7 8 8", [65]),
+        "every 20 minutes": ("/scale/cores", 403, "1 2 2 2 2 3 3 3 3 4 4 4 4 5 5", []),
+        "success": ("/scale/cores", 200, "1+15x24", []),
+        "deleted container": ("/resource/vm/status", 404, "1+15x24", []),
+        "locked container": ("/scale/cores", 409, "1+15x24", []),
+        "unknown path": ("unknown", 401, "1+15x24", []),
+    },
+)
+def test_the_manuals_alerts_notice_a_client_that_keeps_being_refused(
+    tmp_path, endpoint, status, counts, fires_at
+):
+    shutil.copy(HERE / "docs/lxc-alerts.yml", tmp_path / "rules.yml")
+    name = f'lxc_autoscale_api_requests_total{{endpoint="{endpoint}",status="{status}"}}'
+    alert = {"exp_labels": {"endpoint": endpoint, "status": str(status)}}
+    checks = [
+        {
+            "alertname": "LxcClientKeepsBeingRefused",
+            "eval_time": f"{minute}m",
+            "exp_alerts": [alert] if minute in fires_at else [],
+        }
+        for minute in (60, 65, 90, 120)
+    ]
+    series = [{"series": name, "values": counts}]
+    test = {"interval": "5m", "input_series": series, "alert_rule_test": checks}
+    (tmp_path / "test.yml").write_text(json.dumps({"rule_files": ["rules.yml"], "tests": [test]}))
+    result = run(["promtool", "test", "rules", "test.yml"], cwd=tmp_path)
+    assert result.returncode == 0, result.stdout + result.stderr
+
+
+@needs("promtool")
 def test_the_manuals_filter_for_one_tag_keeps_the_name(tmp_path):
     (suffix,) = re.findall(r"`(and on .*?)`", read_page("monitoring"))
     info, tag_info = "lxc_autoscale_container_info", "lxc_autoscale_container_tag_info"
@@ -13248,7 +13286,7 @@ def test_the_manuals_prometheus_setup_is_valid(check_config, certificate, tmp_pa
     settings = settings.replace("/etc/prometheus/lxc_autoscale_api", str(tmp_path))
     (tmp_path / "prometheus.yml").write_text(settings)
     result = run(["promtool", "check", "config", tmp_path / "prometheus.yml"])
-    assert (result.returncode, result.stdout) == (0, Mentions("13 rules found"))
+    assert (result.returncode, result.stdout) == (0, Mentions("14 rules found"))
 
 
 @needs("curl", "jq")
