@@ -79,10 +79,10 @@ groups:
         expr: |
           lxc_autoscale:scaling_failures:15m * on (job, instance, container_id) group_left (name) lxc_autoscale_container_info
             or on (job, instance, container_id) lxc_autoscale:scaling_failures:15m
-      # An endpoint has given the same 4xx status in every 15 minutes for an hour, as after a key was replaced.
+      # For an hour, an endpoint has kept returning the same 4xx status, with no pause of 15 minutes.
       # This ignores 404 (a client may poll a deleted container), 409 (a backup may hold a lock) and unknown paths.
       # On the node, /var/log/autoscaleapi_access.log has the client's address,
-      # and /var/log/autoscaleapi.log has the reason for a forbidden change (403).
+      # and /var/log/autoscaleapi.log has the reason for a forbidden change (403), unless the key is read-only.
       - alert: LxcClientKeepsBeingRefused
         expr: |
           increase(lxc_autoscale_api_requests_total{status=~"4..", status!~"404|409", endpoint!="unknown"}[15m]) > 0
