@@ -543,7 +543,8 @@ def roll_back(change: Change, vm_id: int, snapshot_name: str) -> None:
     or because another tool has taken a newer ZFS snapshot, which the daemon cannot see. If one of
     the commands may still be running, or the container has been locked meanwhile, as by a backup,
     the daemon does not ask HA for the start. But `pct` may already have asked, so check whether the
-    container runs, even after a 200. `details` or a warning has the command that starts it.
+    container runs, even after a 200. `details` or a warning has the command that starts it; run
+    that only once the container's tasks have ended and its lock is gone.
 
     On ZFS, a rollback that fails midway leaves the container stopped. While Ceph is down, changes
     fail after 1 to 5 minutes, and a rollback leaves the container stopped and locked.
@@ -1010,7 +1011,8 @@ def set_address(change: Change, vm_id: int, ip: str, gateway: str) -> None:
     if gateway and uplinks:  # even with link_down, the guest tries to add both default routes
         names = " and ".join(uplinks)
         cause = f"VM {vm_id} has gateways in net0 and {names}, which can break its network"
-        change.warn(f"{cause}; remove all but one, and only while the clone is stopped")
+        advice = f"while the clone is stopped, remove all but one IPv{version or 4} gateway"
+        change.warn(f"{cause}; {advice}")
     if ip == "dhcp" or gateway:
         return
     inherited = options.get(f"gw{version}")

@@ -2120,7 +2120,7 @@ def test_a_clone_with_dhcp_reads_no_other_configuration(api, starts, data):
 
 NO_GATEWAY = Mentions(105, "no gateway in net0")
 TWO_GATEWAYS = Mentions(
-    105, "gateways in net0 and net1,", "can break its network", "only while the clone is stopped"
+    105, "gateways in net0 and net1,", "can break its network", "while the clone is stopped"
 )
 
 
@@ -2162,6 +2162,19 @@ def test_a_clones_warnings_count_the_gateways_of_all_interfaces(
 
 
 NEW_IPV4, NEW_IPV6 = {"ip": "10.0.0.5/24"}, {"ip": "fd00::5/64"}
+
+
+@table(
+    "parameters, version",
+    {
+        "IPv4": ({**NEW_IPV4, "gateway": "10.0.0.1"}, 4),
+        "IPv6": ({**NEW_IPV6, "gateway": "fd00::1"}, 6),
+    },
+)
+def test_the_advice_on_two_gateways_spares_the_other_ip_version(api, parameters, version):
+    api.host.add(104, net1="name=eth1,gw=10.1.0.1,gw6=fd01::1")
+    advice = Mentions(f"while the clone is stopped, remove all but one IPv{version} gateway")
+    assert_success(change(api, "clone", **parameters), CLONED, warned([advice], STARTED_CLONE))
 
 
 @table(
