@@ -1017,7 +1017,9 @@ def set_address(change: Change, vm_id: int, ip: str, gateway: str) -> None:
         return
     inherited = options.get(f"gw{version}")
     addresses = {key: net.get(f"ip{version}", "") for key, net in networks.items()}
-    if "/" in addresses["net0"]:  # otherwise, the source's only route may have come from net0
+    # DHCP or SLAAC on another interface counts as a gateway only if the source's net0 is static.
+    # Otherwise, the new address may have replaced the lease that gave the default route.
+    if "/" in addresses["net0"]:
         uplinks |= {key: networks[key] for key in networks if addresses[key] in ("dhcp", "auto")}
     has_uplink = any(not BOOLEANS.get(net.get("link_down", "").lower()) for net in uplinks.values())
     if not inherited and not has_uplink:

@@ -79,7 +79,7 @@ groups:
         expr: |
           lxc_autoscale:scaling_failures:15m * on (job, instance, container_id) group_left (name) lxc_autoscale_container_info
             or on (job, instance, container_id) lxc_autoscale:scaling_failures:15m
-      # For an hour, an endpoint has kept returning the same 4xx status, with no pause of 15 minutes.
+      # An endpoint has returned the same 4xx status at least once in every 15 minutes of the last hour.
       # This ignores 404 (a client may poll a deleted container), 409 (a backup may hold a lock) and unknown paths.
       # On the node, /var/log/autoscaleapi_access.log has the client's address,
       # and /var/log/autoscaleapi.log has the reason for a forbidden change (403), unless the key is read-only.
