@@ -1011,8 +1011,8 @@ def set_address(change: Change, vm_id: int, ip: str, gateway: str) -> None:
     if gateway and uplinks:  # even with link_down, the guest tries to add both default routes
         names = " and ".join(uplinks)
         cause = f"VM {vm_id} has gateways in net0 and {names}, which can break its network"
-        advice = f"while the clone is stopped, remove all but one IPv{version or 4} gateway"
-        change.warn(f"{cause}; {advice}")
+        family = "IPv6" if ":" in ip else "IPv4"
+        change.warn(f"{cause}; while the clone is stopped, remove all but one {family} gateway")
     if ip == "dhcp" or gateway:
         return
     inherited = options.get(f"gw{version}")
