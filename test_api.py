@@ -11335,6 +11335,12 @@ TROUBLES = {
 }
 
 
+def assert_promtool_passes(directory, suite):
+    (directory / "test.yml").write_text(json.dumps(suite))
+    result = run(["promtool", "test", "rules", "test.yml"], cwd=directory)
+    assert result.returncode == 0, result.stdout + result.stderr
+
+
 @needs("promtool")
 def test_the_manuals_alerts_name_the_containers_that_are_in_trouble(tmp_path):
     shutil.copy(HERE / "docs/lxc-alerts.yml", tmp_path / "rules.yml")
@@ -11372,9 +11378,7 @@ def test_the_manuals_alerts_name_the_containers_that_are_in_trouble(tmp_path):
     query = 'group by (alertname, name) (ALERTS{alertstate="firing"})'
     checks = [{"expr": query, "eval_time": "7h", "exp_samples": firing}]
     test = {"interval": "1m", "input_series": series, "promql_expr_test": checks}
-    (tmp_path / "test.yml").write_text(json.dumps({"rule_files": ["rules.yml"], "tests": [test]}))
-    result = run(["promtool", "test", "rules", "test.yml"], cwd=tmp_path)
-    assert result.returncode == 0, result.stdout + result.stderr
+    assert_promtool_passes(tmp_path, {"rule_files": ["rules.yml"], "tests": [test]})
 
 
 @needs("promtool")
@@ -11410,9 +11414,7 @@ def test_the_manuals_alerts_notice_a_client_that_keeps_being_refused(
     ]
     series = [{"series": name, "values": counts}]
     test = {"interval": "5m", "input_series": series, "alert_rule_test": checks}
-    (tmp_path / "test.yml").write_text(json.dumps({"rule_files": ["rules.yml"], "tests": [test]}))
-    result = run(["promtool", "test", "rules", "test.yml"], cwd=tmp_path)
-    assert result.returncode == 0, result.stdout + result.stderr
+    assert_promtool_passes(tmp_path, {"rule_files": ["rules.yml"], "tests": [test]})
 
 
 @needs("promtool")
@@ -11425,9 +11427,7 @@ def test_the_manuals_filter_for_one_tag_keeps_the_name(tmp_path):
     check = {"expr": f"({info}) {suffix}", "exp_samples": [{"labels": names[0], "value": 1}]}
     series = [{"series": name, "values": "1"} for name in names]
     test = {"interval": "1m", "input_series": series, "promql_expr_test": [check]}
-    (tmp_path / "test.yml").write_text(json.dumps({"tests": [test]}))
-    result = run(["promtool", "test", "rules", "test.yml"], cwd=tmp_path)
-    assert result.returncode == 0, result.stdout + result.stderr
+    assert_promtool_passes(tmp_path, {"tests": [test]})
 
 
 def test_the_manuals_repair_of_a_rollback_is_the_one_that_the_daemon_advises():
