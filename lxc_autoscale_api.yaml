@@ -75,7 +75,8 @@ logging:
   error_log: "/var/log/autoscaleapi_error.log"
 
 containers:
-  # Containers that cannot be changed or cloned through this API, such as [100, 101].
+  # Containers that cannot be changed or cloned through this daemon, such as [100, 101].
+  # In a cluster, every daemon must list the important containers of all nodes.
   # This overrides the next two lists.
   protected: []
   # If this list is not empty, only these containers can be changed, and clones get ids from it.
