@@ -544,7 +544,8 @@ def roll_back(change: Change, vm_id: int, snapshot_name: str) -> None:
     the commands may still be running, or the container has been locked meanwhile, as by a backup,
     the daemon does not ask HA for the start. But `pct` may already have asked, so check whether the
     container runs, even after a 200. `details` or a warning has the command that starts it; run
-    that only once the container's tasks have ended and its lock is gone.
+    that only once the container's tasks have ended and its lock is gone. If the lock stays, follow
+    "Repairing a locked container" in docs/troubleshooting.md instead.
 
     On ZFS, a rollback that fails midway leaves the container stopped. While Ceph is down, changes
     fail after 1 to 5 minutes, and a rollback leaves the container stopped and locked.
