@@ -13274,6 +13274,19 @@ def test_the_manual_locks_out_a_leaked_key_and_finds_its_changes(api, tmp_path):
     assert set(re.findall(r"/\w+/\w+", found)) == {"/snapshot/create", "/clone/delete"}
 
 
+def test_the_manuals_settings_for_an_autoscaler_without_a_key_reach_only_its_node(start):
+    (advice,) = (text for text in read_page("upgrades").split("\n\n") if "If you must keep" in text)
+    sections = {}
+    for section, name, value in re.findall(r"`(\w+)\.(\w+)`\s+to\s+`([^`]+)`", advice):
+        sections.setdefault(section, {})[name] = False if value == "false" else value
+    api = start(nodes=NODES, **sections)
+    api.host.add(104)
+    api.host.add(200, node="pve2")
+    assert_success(change(api, "set", key=None), "CPU cores set to 1 for VM 104")
+    assert_error(change(api, "destroy", 200, key=None), 404, "nothing_done", error=Mentions("pve2"))
+    assert api.host.changes() == ["pct set 104 --cores 1"]
+
+
 @needs("curl", "openssl")
 @table("pinned, found", {"its own pin": ("localhost", True), "another pin": ("other", False)})
 def test_the_manuals_first_request_trusts_only_the_pin(start, certificate, tmp_path, pinned, found):
