@@ -5559,7 +5559,7 @@ SIMPLE_SCHEMAS: dict[object, JSON] = {
 }
 CHANGE_HEADERS = {
     "Prefer": "With respond-async, the response is 202 as soon as the request is valid.",
-    "Idempotency-Key": "A unique string. A repeated request gets the result of the first one.",
+    "Idempotency-Key": "A unique string. A retry at the same daemon gets the first result.",
 }
 OVERVIEW = """An unknown parameter is an error, but the list of containers has its own rule (see
 there), and `/`, `/health/check` and `/metrics` ignore every query. Other endpoints without
