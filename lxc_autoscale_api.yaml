@@ -77,7 +77,7 @@ logging:
 containers:
   # Containers that cannot be changed or cloned through this daemon, such as [100, 101].
   # In a cluster, every daemon must list the important containers of all nodes.
-  # This overrides the next two lists.
+  # This list overrides the next two.
   protected: []
   # If this list is not empty, only these containers can be changed, and clones get ids from it.
   allowed: []
