@@ -1218,7 +1218,9 @@ def start_container(change: Change, vm_id: int) -> None:
 def stop_container(change: Change, vm_id: int) -> None:
     """Hard stop: kill all processes of a container.
 
-    While its pre-start hook runs, a container counts as stopped, so a stop then does nothing.
+    A container can count as stopped while its pre-start hook runs, or while somebody else's reboot
+    or migration has it down. A stop or shutdown that arrives then gets 200 but does nothing, and
+    the container starts.
     """
     set_power(change, STOP, vm_id)
 
@@ -1256,7 +1258,9 @@ def set_power(change: Change, command: Command, vm_id: int, **options: Any) -> N
         step = change.pct(command, vm_id=vm_id, **options)
         wait_until(change, vm_id, runs, step, options.get("timeout", 0))
     except ApiError as error:
-        if is_settled(change, vm_id, runs):  # somebody else was quicker
+        # The task that holds the file lock may be a reboot or a migration, which starts it again.
+        may_start_again = not runs and re.search(CONFIG_LOCK, error.message)
+        if is_settled(change, vm_id, runs) and not may_start_again:  # somebody else was quicker
             change.warn(error.message)
         elif re.search(NO_PID, error.message):
             message = f"VM {vm_id} is not running: either it did not start, or it exited at once"

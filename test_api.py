@@ -6033,6 +6033,19 @@ def test_a_power_request_succeeds_if_the_state_is_reached_anyway(
     assert_success(response, message, {"warnings": [Mentions(stderr)]})
 
 
+@table("stderr", {"/run/lock": FILE_LOCK, "/var/lock": OLD_FILE_LOCK})
+@pytest.mark.parametrize("kind", ["stop", "shutdown"])
+def test_a_container_that_is_down_under_a_file_lock_has_not_been_stopped(fail_change, kind, stderr):
+    """Somebody else's reboot holds that lock, and starts the container again."""
+    response = fail_change(kind, True, stderr, STOPS)
+    assert_error(response, 409, "nothing_done", error=stderr, details=stderr)
+
+
+def test_a_start_that_meets_the_file_lock_of_another_start_succeeds(fail_change):
+    response = fail_change("start", False, FILE_LOCK, RUNNING)
+    assert_success(response, "Started VM 104", {"warnings": [FILE_LOCK]})
+
+
 NO_POOL = "zfs error: cannot open 'tank': no such pool\n\n" * 2
 NO_ZFS = (
     "could not activate storage 'tank', zfs error: cannot import 'tank': no such pool available"
