@@ -945,7 +945,7 @@ def snapshot_if_running(change: Change) -> Iterator[str | None]:
 def warn_if_source_has_stopped(change: Change) -> None:
     vm_id = change.vm_id
     try:
-        if not change.fetch_now(vm_id).runs:
+        if not change.fetch_power_state(vm_id).runs:
             cause = "perhaps in a reboot, which cannot finish under a clone's lock"
             change.warn(f"The source VM {vm_id} has stopped, {cause}; start it if it should run")
     except ApiError as error:
@@ -1276,7 +1276,7 @@ def is_settled(change: Change, vm_id: int, runs: bool) -> bool:
     """Return whether a container is in a state; raise if it is only stopped for a task."""
     if runs:
         return wait_out_start(change, vm_id).has_processes
-    ct = change.fetch_now(vm_id)
+    ct = change.fetch_power_state(vm_id)
     if not ct.runs and ct.conf.lock in RESTARTING_LOCKS:
         reason = f"is locked ({ct.conf.lock}), and that task may start it again"
         raise ApiError(409, f"VM {ct.vm_id} {reason}; retry when the task has ended")
@@ -1287,7 +1287,7 @@ def wait_out_start(change: Change, vm_id: int) -> Container:
     """Wait until a start that is under way has worked or failed, and return the container."""
     seconds = config.proxmox.long_change_timeout_seconds
     for _ in attempts(seconds, POLL_SECONDS):
-        ct = change.fetch_now(vm_id)
+        ct = change.fetch_power_state(vm_id)
         if not change.read(fetch_is_starting, ct):
             return ct
         change.set_busy(False)
@@ -1301,7 +1301,7 @@ def wait_until(change: Change, vm_id: int, runs: bool, step: Step, stop_timeout:
         settle_through_ha(change, vm_id, runs, stop_timeout, is_requested=True)
         return
     for _ in attempts(STATE_SECONDS, POLL_SECONDS):
-        ct = wait_out_start(change, vm_id) if runs else change.fetch_now(vm_id)
+        ct = wait_out_start(change, vm_id) if runs else change.fetch_power_state(vm_id)
         if ct.runs == runs:
             return
     state = "not running" if runs else "still running"
@@ -1318,7 +1318,7 @@ def settle_through_ha(
     goal = "started" if runs else "stopped"
     for _ in attempts(HA_SECONDS + 2 * timeout, POLL_SECONDS):  # vm_stop in PVE::LXC waits twice
         ha = change.read(ha_state, vm_id)  # None if HA has let go of the container
-        ct = change.fetch_now(vm_id)
+        ct = change.fetch_power_state(vm_id)
         is_reached = ct.has_processes if runs else not ct.runs
         is_at_rest = not ha or ha.rests_in(goal)
         # After a crash, HA seems to be at rest while it tries to start the container again.
@@ -1541,6 +1541,13 @@ class Change:
             self.before[vm_id] = ct
         return ct
 
+    def fetch_power_state(self, vm_id: int) -> Container:
+        """Like `fetch_now`, but a container that has left its node must not pass for stopped."""
+        if not (ct := self.fetch_now(vm_id)).moved_to:
+            return ct
+        find(vm_id)  # this raises 404 if the daemon does not manage the new node
+        return self.fetch_now(vm_id)
+
     def apply(self, endpoint: Callable[..., Cloned | None], parameters: JSON) -> Result:
         try:
             result = Result(200, data=endpoint(self, **parameters))
@@ -1581,7 +1588,7 @@ class Change:
         body = error.body(outcome)
         facts = [*map(str, self.steps), *map(str, now.values()), *dict.fromkeys(self.warnings)]
         for vm_id in self.before.keys() - {self.vm_id}:
-            if self.may_have_cloned() and (not now or now[vm_id].text):
+            if self.may_have_cloned() and (not now or now[vm_id].exists):
                 body["data"] = Cloned(vm_id=vm_id, started=bool(now and now[vm_id].runs))
                 ct = now.get(vm_id, self.ct)  # an unreadable clone may still be like its source
                 if kept := sorted(map(str, ct.static_addresses() & self.ct.static_addresses())):
@@ -1607,7 +1614,7 @@ class Change:
                     deletions.append(f"pct delsnapshot {vm_id} {name}")
             # pct leaves a failed clone's id in its pool, which the next guest with that id joins.
             with suppress(ApiError):
-                if vm_id != self.vm_id and not ct.text and (pool := pools_to_show().get(vm_id)):
+                if vm_id != self.vm_id and not ct.exists and (pool := pools_to_show().get(vm_id)):
                     deletions.append(f"pveum pool modify {pool} --vms {vm_id} --delete 1")
         failed = {step.command: step for step in self.steps if step.error is not None}
         sentences = []
@@ -1630,7 +1637,7 @@ class Change:
             )
         sentences += [how_to_delete_half_made(ct) for ct in locked if ct.conf.lock == "create"]
         repairs = [*deletions, *self.repairs]
-        if self.should_run and now and not now[self.vm_id].runs:
+        if self.should_run and now and now[self.vm_id].text and not now[self.vm_id].runs:
             repairs.append(f"pct start {self.vm_id}")
         return " ".join(filter(None, [*sentences, self.how_to_repair(locked, repairs)]))
 
@@ -2894,8 +2901,10 @@ def fetch_container(node: Node, vm_id: int) -> Container:
     files = [pve_path(f"nodes/{node.name}/lxc/{vm_id}.conf"), UNIX_SOCKETS, *pid_count_files(vm_id)]
     for _ in attempts(2):
         text, sockets, *counts = fetch_files(node, files)
-        if text or guests().get(vm_id) != Guest(node.name, "lxc"):
+        guest = None if text else guests().get(vm_id)
+        if guest != Guest(node.name, "lxc"):
             break
+    moved_to = guest.node if guest and guest.kind == "lxc" and guest.node != node.name else ""
     # pct goes by LXC's command socket, which a start opens before it creates the cgroup.
     has_socket = f" @/var/lib/lxc/{vm_id}/command\n" in (sockets or "")
     has_processes = pid_count(counts) > 0
@@ -2903,7 +2912,7 @@ def fetch_container(node: Node, vm_id: int) -> Container:
     last_seen[vm_id, node.name] = time.time(), runs
     if not runs:
         last_down[vm_id] = time.time()
-    return Container(vm_id, node, text, runs, has_processes)
+    return Container(vm_id, node, text, runs, has_processes, moved_to)
 
 
 def fetch_is_starting(ct: Container) -> bool:
@@ -3855,12 +3864,15 @@ class Container:
         text: str | None,
         runs: bool | None = None,
         has_processes: bool = False,
+        moved_to: str = "",
     ) -> None:
         self.vm_id = vm_id
         self.node = node
         self.runs = runs  # also while it is being started or stopped
         self.has_processes = has_processes
-        self.text = text or ""  # empty if the container does not exist
+        self.text = text or ""  # empty if the container is not on this node
+        self.moved_to = moved_to  # the name of the other node that has it, if any
+        self.exists = bool(text or moved_to)
         self.conf = parse_section_cached(SECTION_HEADER.split(self.text, maxsplit=1)[0])
         self.name = self.conf.values.get("hostname") or f"CT{vm_id}"
 
@@ -3871,7 +3883,9 @@ class Container:
         return self.runs == other.runs and self.sections() == other.sections()
 
     def __str__(self) -> str:
-        if not self.text:
+        if self.moved_to:
+            return f"VM {self.vm_id} has moved to node '{self.moved_to}'"
+        if not self.exists:
             return f"VM {self.vm_id} does not exist"
         lock = f" and locked ({self.conf.lock})" if self.conf.lock else ""
         return f"VM {self.vm_id} is {'running' if self.runs else 'stopped'}{lock}"

@@ -65,7 +65,7 @@ import lxc_autoscale_api as module
 import network_namespace
 from daemon_client import KEY, Daemon, free_port, read_response, spawn_command
 from fork_server import ForkServer
-from simulated_commands import CGROUP_FILES, read_file, set_command_socket, write_file
+from simulated_commands import CGROUP_FILES, read_file, set_command_socket, write_file, write_vmlist
 from simulated_host import (
     GIB,
     MIB,
@@ -9300,6 +9300,141 @@ def test_the_daemon_can_be_confined_to_its_own_node(start):
     assert_error(change(api, "set", 105), 404, "nothing_done", error=Mentions("pve2"))
     assert [row["vm_id"] for row in get_data(api, "/resource/vm/list")] == [104]
     assert api.host.calls("ssh") == []
+
+
+@pytest.fixture
+def confined(start):
+    """A daemon that manages only pve1 of a cluster. It must never use SSH."""
+    daemon = start(nodes=NODES, proxmox={"cluster": "off"})
+    yield daemon
+    assert daemon.host.calls("ssh") == []
+
+
+def change_while_it_leaves(api, kind, held, vm_id=104, **parameters):
+    """Request a change of 104, and move a container to pve2 while that one's command is held."""
+    with api.host.hold(held, vm_id):
+        request = api.background(change, api, kind, **parameters)
+        api.host.wait_until_held(held, vm_id)
+        api.host.migrate(vm_id, "pve2")
+        api.host.set_running(vm_id, False)  # the simulated nodes share their cgroups
+    return request.result()
+
+
+NO_CONFIG = "Configuration file 'nodes/pve1/lxc/104.conf' does not exist"
+UNMANAGED = Mentions("VM 104", "pve2", "does not manage")
+HAS_MOVED = Mentions("VM 104 has moved to node 'pve2'")
+
+
+@table("stderr", {"lock timeout": FILE_LOCK, "no file": NO_CONFIG, "down": "CT 104 not running"})
+@pytest.mark.parametrize("kind", ["stop", "shutdown", "start"])
+def test_a_power_request_names_the_unmanaged_node_that_its_container_left_for(
+    confined, kind, stderr
+):
+    confined.host.add(104, running=kind != "start")
+    confined.host.inject(kind, 104, stderr=stderr)
+    response = change_while_it_leaves(confined, kind, kind)
+    assert_error(response, 404, "nothing_done", error=UNMANAGED)
+    assert response.body == change(confined, kind).body
+
+
+def test_a_stop_that_worked_proves_nothing_once_its_container_has_left(confined):
+    confined.host.add(104, running=True)
+    response = change_while_it_leaves(confined, "stop", "stop")
+    assert_error(response, 500, "incomplete", error=UNMANAGED, details=HAS_MOVED)
+
+
+@table(
+    "kind, container, command",
+    {
+        "start": ("start", {"ha": "stopped"}, HA_START),
+        "stop": ("stop", RUNNING_UNDER_HA, HA_STOP),
+        "a rollback's stop": ("rollback", RUNNING_UNDER_HA, HA_STOP),
+    },
+)
+def test_the_wait_for_ha_ends_once_the_container_has_left(confined, kind, container, command):
+    host = confined.host
+    host.add(104, snapshots=["old"], **container)
+    with host.hold("ha", 104):
+        request = confined.background(change, confined, kind)
+        host.wait_until_held("ha", 104)
+        host.migrate(104, "pve2")
+        response = request.result()
+    assert_error(response, 500, "unknown", error=UNMANAGED, details=HAS_MOVED)
+    assert response.body["details"].endswith(HA_START) == (kind == "rollback")
+    assert host.changes() == [command]
+
+
+def test_a_rollback_does_not_wait_for_a_start_on_an_unmanaged_node(confined):
+    host = confined.host
+    host.add(104, snapshots=["old"], **RUNNING_UNDER_HA)
+    with host.hold("ha-start", 104):
+        request = confined.background(change, confined, "rollback")
+        host.wait_until_held("ha-start", 104)
+        host.migrate(104, "pve2")
+        response = request.result()
+    assert_error(response, 500, "incomplete", error=UNMANAGED, details=HAS_MOVED)
+    assert host.changes() == [HA_STOP, "pct rollback 104 old --start 1"]
+
+
+@pytest.mark.parametrize("kind", ["snapshot", "rollback"])
+def test_a_container_that_has_left_gets_no_advice_for_its_old_node(confined, kind):
+    confined.host.add(104, running=True, snapshots=["old"])
+    confined.host.inject(kind, 104, stderr=FILE_LOCK)
+    response = change_while_it_leaves(confined, kind, kind)
+    assert_error(response, 409, "incomplete", error=FILE_LOCK, details=HAS_MOVED)
+    assert response.body["details"].splitlines()[-1] == "VM 104 has moved to node 'pve2'"
+
+
+def test_a_growth_succeeds_although_its_container_leaves_afterwards(confined):
+    confined.host.add(104)
+    grown = "The filesystem on /dev/pve/vm-104-disk-0 is now 3407872 (4k) blocks long.\n"
+    confined.host.inject("resize", 104, exit_status=0, stdout=grown)
+    assert change_while_it_leaves(confined, "resize", "resize").status == 200
+
+
+def test_a_source_that_has_left_is_not_said_to_have_stopped(confined):
+    confined.host.add(104, running=True)
+    confined.host.inject("delsnapshot", 104, exit_status=0)
+    response = change_while_it_leaves(confined, "clone", "delsnapshot")
+    assert_success(response, CLONED, warned([UNMANAGED], STARTED_CLONE))
+
+
+def test_a_clone_that_has_left_is_not_taken_for_removed(confined):
+    confined.host.add(104)
+    confined.host.add_to_pool("web", 104)
+    confined.host.inject("start", 105, stderr=NO_CONFIG.replace("104", "105"))
+    response = change_while_it_leaves(confined, "clone", "start", 105, pool="web")
+    details = Mentions("VM 105 has moved to node 'pve2'")
+    error = Mentions("VM 105", "pve2")
+    assert_error(response, 500, "incomplete", error=error, details=details, data=STOPPED_CLONE)
+    assert "pveum" not in response.body["details"]
+
+
+def test_a_stop_succeeds_if_somebody_else_deletes_its_container(confined):
+    host = confined.host
+    host.add(104, running=True)
+    host.inject("stop", 104, stderr=NO_CONFIG, **STOPS)
+    with host.hold("stop", 104):
+        request = confined.background(change, confined, "stop")
+        host.wait_until_held("stop", 104)
+        host.config_path(104).unlink()
+        write_vmlist(host.directory)
+    assert_success(request.result(), "Stopped VM 104", {"warnings": [NO_CONFIG]})
+
+
+def test_a_stop_follows_a_container_that_moves_while_its_state_is_read(cluster):
+    host = cluster.host
+    host.add(104, node="pve2", running=True)
+    host.inject("stop", 104, stderr="CT 104 not running", **STOPS)
+    with contextlib.ExitStack() as until_it_has_moved:
+        with host.hold("stop", 104):
+            request = cluster.background(change, cluster, "stop")
+            host.wait_until_held("stop", 104)
+            until_it_has_moved.enter_context(host.hold("ssh", "pve2"))
+        host.wait_until_held("ssh", "pve2")
+        host.migrate(104, "pve4")
+        host.append_to_config(104, "lock: migrate")
+    assert_error(request.result(), 409, "nothing_done", error=Mentions("locked (migrate)"))
 
 
 # Metrics
