@@ -3051,8 +3051,11 @@ status_reads: dict[str, threading.Semaphore] = {}  # by the name of a node
 @Endpoint("GET", "/resource/node/status", for_pool_keys="all")
 def show_node(node_name: str) -> Success[NodeStatus]:
     """Show a node's load, memory and disk usage."""
-    nodes = {node.name: node for node in cluster().managed_nodes()}
+    state = cluster()
+    nodes = {node.name: node for node in state.managed_nodes()}
     if node_name not in nodes:
+        if node_name in [node.name for node in state.nodes]:
+            raise ApiError(404, f"Node '{node_name}' is hidden, because proxmox.cluster is off")
         raise ApiError(404, f"Node '{node_name}' does not exist; the nodes are: {', '.join(nodes)}")
     node = nodes[node_name]
     files = [MEMINFO, "/proc/loadavg", "/proc/uptime", "/proc/stat"]

@@ -9310,6 +9310,17 @@ def confined(start):
     assert daemon.host.calls("ssh") == []
 
 
+@table(
+    "node, error",
+    {
+        "in the cluster": ("pve2", Mentions("'pve2'", "proxmox.cluster is off")),
+        "unknown": ("pve9", Mentions("'pve9' does not exist", "the nodes are: pve1")),
+    },
+)
+def test_only_an_unknown_node_is_said_not_to_exist(confined, node, error):
+    assert_error(confined.get(f"/resource/node/status?node_name={node}"), 404, error=error)
+
+
 def change_while_it_leaves(api, kind, held, vm_id=104, **parameters):
     """Request a change of 104, and move a container to pve2 while that one's command is held."""
     with api.host.hold(held, vm_id):
