@@ -1318,7 +1318,10 @@ def settle_through_ha(
     goal = "started" if runs else "stopped"
     for _ in attempts(HA_SECONDS + 2 * timeout, POLL_SECONDS):  # vm_stop in PVE::LXC waits twice
         ha = change.read(ha_state, vm_id)  # None if HA has let go of the container
-        ct = change.fetch_power_state(vm_id)
+        # A rollback has to undo its own stop, even if the container has left the node meanwhile.
+        is_stopping = ha and (ha.wanted == "stopped" or ha.has_request)
+        owes_start = is_stopping and change.has_begun and not is_requested
+        ct = change.fetch_now(vm_id) if owes_start else change.fetch_power_state(vm_id)
         is_reached = ct.has_processes if runs else not ct.runs
         is_at_rest = not ha or ha.rests_in(goal)
         # After a crash, HA seems to be at rest while it tries to start the container again.

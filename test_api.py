@@ -9359,7 +9359,6 @@ def test_a_stop_that_worked_proves_nothing_once_its_container_has_left(confined)
     {
         "start": ("start", {"ha": "stopped"}, HA_START),
         "stop": ("stop", RUNNING_UNDER_HA, HA_STOP),
-        "a rollback's stop": ("rollback", RUNNING_UNDER_HA, HA_STOP),
     },
 )
 def test_the_wait_for_ha_ends_once_the_container_has_left(confined, kind, container, command):
@@ -9371,8 +9370,19 @@ def test_the_wait_for_ha_ends_once_the_container_has_left(confined, kind, contai
         host.migrate(104, "pve2")
         response = request.result()
     assert_error(response, 500, "unknown", error=UNMANAGED, details=HAS_MOVED)
-    assert response.body["details"].endswith(HA_START) == (kind == "rollback")
     assert host.changes() == [command]
+
+
+@pytest.mark.parametrize("held", ["ha", "rollback"])
+def test_a_rollback_undoes_its_stop_although_the_container_has_left(confined, held):
+    host = confined.host
+    host.add(104, snapshots=["old"], **RUNNING_UNDER_HA)
+    host.inject("rollback", 104, stderr=NO_CONFIG)
+    assert_error(
+        change_while_it_leaves(confined, "rollback", held), 500, "incomplete", details=HAS_MOVED
+    )
+    assert host.changes()[-1] == HA_START
+    wait_until(lambda: host.is_running(104))
 
 
 def test_a_rollback_does_not_wait_for_a_start_on_an_unmanaged_node(confined):
