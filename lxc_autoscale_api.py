@@ -500,7 +500,7 @@ def verify_resize(change: Change, disk: str, wanted: int, step: Step) -> str | N
     if size == old.size or (step.exit and size != wanted and not step.shows_work()):
         found = f"size= of {disk} of VM {vm_id} is {in_unit(size, GIB)} GB, not {wanted_gb} GB"
         return error or f"pct exited {step.exit}, and {found}; the disk may have grown"
-    if in_unit(size, GIB) != wanted_gb:  # pct adds to the real size, and not to size=
+    if size and in_unit(size, GIB) != wanted_gb:  # pct adds to the real size, and not to size=
         sizes = f"from {in_unit(old.size, GIB)} GB to {in_unit(size, GIB)} GB"
         change.warn(f"{disk} of VM {vm_id} has changed {sizes}, not to {wanted_gb} GB")
     ended_cleanly = step.exit == 0 and not error
@@ -1301,7 +1301,7 @@ def wait_until(change: Change, vm_id: int, runs: bool, step: Step, stop_timeout:
         settle_through_ha(change, vm_id, runs, stop_timeout, is_requested=True)
         return
     for _ in attempts(STATE_SECONDS, POLL_SECONDS):
-        ct = wait_out_start(change, vm_id) if runs else change.fetch_power_state(vm_id)
+        ct = wait_out_start(change, vm_id) if runs else change.fetch_now(vm_id)
         if ct.runs == runs:
             return
     state = "not running" if runs else "still running"
@@ -1591,7 +1591,7 @@ class Change:
         body = error.body(outcome)
         facts = [*map(str, self.steps), *map(str, now.values()), *dict.fromkeys(self.warnings)]
         for vm_id in self.before.keys() - {self.vm_id}:
-            if self.may_have_cloned() and (not now or now[vm_id].exists):
+            if self.may_have_cloned() and (not now or now[vm_id].text):
                 body["data"] = Cloned(vm_id=vm_id, started=bool(now and now[vm_id].runs))
                 ct = now.get(vm_id, self.ct)  # an unreadable clone may still be like its source
                 if kept := sorted(map(str, ct.static_addresses() & self.ct.static_addresses())):
@@ -1616,8 +1616,9 @@ class Change:
                 if name.startswith(TEMPORARY_SNAPSHOT):
                     deletions.append(f"pct delsnapshot {vm_id} {name}")
             # pct leaves a failed clone's id in its pool, which the next guest with that id joins.
+            is_removed_clone = vm_id != self.vm_id and not ct.text and not ct.moved_to
             with suppress(ApiError):
-                if vm_id != self.vm_id and not ct.exists and (pool := pools_to_show().get(vm_id)):
+                if is_removed_clone and (pool := pools_to_show().get(vm_id)):
                     deletions.append(f"pveum pool modify {pool} --vms {vm_id} --delete 1")
         failed = {step.command: step for step in self.steps if step.error is not None}
         sentences = []
@@ -3878,7 +3879,6 @@ class Container:
         self.has_processes = has_processes
         self.text = text or ""  # empty if the container is not on this node
         self.moved_to = moved_to  # the name of the other node that has it, if any
-        self.exists = bool(text or moved_to)
         self.conf = parse_section_cached(SECTION_HEADER.split(self.text, maxsplit=1)[0])
         self.name = self.conf.values.get("hostname") or f"CT{vm_id}"
 
@@ -3891,7 +3891,7 @@ class Container:
     def __str__(self) -> str:
         if self.moved_to:
             return f"VM {self.vm_id} has moved to node '{self.moved_to}'"
-        if not self.exists:
+        if not self.text:
             return f"VM {self.vm_id} does not exist"
         lock = f" and locked ({self.conf.lock})" if self.conf.lock else ""
         return f"VM {self.vm_id} is {'running' if self.runs else 'stopped'}{lock}"

@@ -9348,10 +9348,9 @@ def test_a_power_request_names_the_unmanaged_node_that_its_container_left_for(
     assert response.body == change(confined, kind).body
 
 
-def test_a_stop_that_worked_proves_nothing_once_its_container_has_left(confined):
+def test_a_stop_that_worked_succeeds_although_its_container_leaves_afterwards(confined):
     confined.host.add(104, running=True)
-    response = change_while_it_leaves(confined, "stop", "stop")
-    assert_error(response, 500, "incomplete", error=UNMANAGED, details=HAS_MOVED)
+    assert_success(change_while_it_leaves(confined, "stop", "stop"), "Stopped VM 104")
 
 
 @table(
@@ -9410,7 +9409,7 @@ def test_a_growth_succeeds_although_its_container_leaves_afterwards(confined):
     confined.host.add(104)
     grown = "The filesystem on /dev/pve/vm-104-disk-0 is now 3407872 (4k) blocks long.\n"
     confined.host.inject("resize", 104, exit_status=0, stdout=grown)
-    assert change_while_it_leaves(confined, "resize", "resize").status == 200
+    assert_success(change_while_it_leaves(confined, "resize", "resize"), GROWN)
 
 
 def test_a_source_that_has_left_is_not_said_to_have_stopped(confined):
@@ -9420,14 +9419,14 @@ def test_a_source_that_has_left_is_not_said_to_have_stopped(confined):
     assert_success(response, CLONED, warned([UNMANAGED], STARTED_CLONE))
 
 
-def test_a_clone_that_has_left_is_not_taken_for_removed(confined):
+def test_nobody_is_advised_to_remove_a_clone_that_has_left_from_its_pool(confined):
     confined.host.add(104)
     confined.host.add_to_pool("web", 104)
     confined.host.inject("start", 105, stderr=NO_CONFIG.replace("104", "105"))
     response = change_while_it_leaves(confined, "clone", "start", 105, pool="web")
     details = Mentions("VM 105 has moved to node 'pve2'")
     error = Mentions("VM 105", "pve2")
-    assert_error(response, 500, "incomplete", error=error, details=details, data=STOPPED_CLONE)
+    assert_error(response, 500, "incomplete", error=error, details=details)
     assert "pveum" not in response.body["details"]
 
 
