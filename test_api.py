@@ -9372,16 +9372,26 @@ def test_the_wait_for_ha_ends_once_the_container_has_left(confined, kind, contai
     assert host.changes() == [command]
 
 
-@pytest.mark.parametrize("held", ["ha", "rollback"])
-def test_a_rollback_undoes_its_stop_although_the_container_has_left(confined, held):
+def test_a_rollback_undoes_its_stop_although_the_container_has_left(confined):
     host = confined.host
     host.add(104, snapshots=["old"], **RUNNING_UNDER_HA)
     host.inject("rollback", 104, stderr=NO_CONFIG)
+    response = change_while_it_leaves(confined, "rollback", "rollback")
+    assert_error(response, 500, "incomplete", error=NO_CONFIG, details=HAS_MOVED)
+    assert host.changes() == [HA_STOP, "pct rollback 104 old --start 1", HA_START]
+
+
+def test_a_rollback_waits_to_undo_a_stop_that_ha_has_not_taken_yet(start):
+    api = start(nodes=NODES, proxmox={"cluster": "off"}, constants={"HA_SECONDS": 2})
+    api.host.add(104, snapshots=["old"], **RUNNING_UNDER_HA)
+    with api.host.hold("ha", 104):
+        request = api.background(change, api, "rollback")
+        api.host.wait_until_held("ha", 104)
+        api.host.migrate(104, "pve2")
+        response = request.result()
     assert_error(
-        change_while_it_leaves(confined, "rollback", held), 500, "incomplete", details=HAS_MOVED
+        response, 500, "unknown", details=Mentions("has not started VM 104 in time", HA_START)
     )
-    assert host.changes()[-1] == HA_START
-    wait_until(lambda: host.is_running(104))
 
 
 def test_a_rollback_does_not_wait_for_a_start_on_an_unmanaged_node(confined):
