@@ -1258,9 +1258,9 @@ def set_power(change: Change, command: Command, vm_id: int, **options: Any) -> N
         step = change.pct(command, vm_id=vm_id, **options)
         wait_until(change, vm_id, runs, step, options.get("timeout", 0))
     except ApiError as error:
-        # The task that holds the file lock may be a reboot or a migration, which starts it again.
-        may_start_again = not runs and re.search(CONFIG_LOCK, error.message)
-        if is_settled(change, vm_id, runs) and not may_start_again:  # somebody else was quicker
+        if is_settled(change, vm_id, runs):  # somebody else was quicker
+            if not runs and re.search(CONFIG_LOCK, error.message):
+                raise  # the lock's holder, such as a reboot, may start the container again
             change.warn(error.message)
         elif re.search(NO_PID, error.message):
             message = f"VM {vm_id} is not running: either it did not start, or it exited at once"
@@ -1545,11 +1545,12 @@ class Change:
         return ct
 
     def fetch_power_state(self, vm_id: int) -> Container:
-        """Like `fetch_now`, but a container that has left its node must not pass for stopped."""
-        if not (ct := self.fetch_now(vm_id)).moved_to:
-            return ct
-        find(vm_id)  # this raises 404 if the daemon does not manage the new node
-        return self.fetch_now(vm_id)
+        """Like `fetch_now`, but follow a container that has moved, which would look stopped."""
+        ct = self.fetch_now(vm_id)
+        if ct.moved_to:
+            find(vm_id)  # this raises 404 if the daemon does not manage the new node
+            ct = self.fetch_now(vm_id)
+        return ct
 
     def apply(self, endpoint: Callable[..., Cloned | None], parameters: JSON) -> Result:
         try:

@@ -9322,7 +9322,7 @@ def test_only_an_unknown_node_is_said_not_to_exist(confined, node, error):
 
 
 def change_while_it_leaves(api, kind, held, vm_id=104, **parameters):
-    """Request a change of 104, and move a container to pve2 while that one's command is held."""
+    """Request a change of 104, and move `vm_id` to pve2 while its pct command is held."""
     with api.host.hold(held, vm_id):
         request = api.background(change, api, kind, **parameters)
         api.host.wait_until_held(held, vm_id)
@@ -9362,7 +9362,7 @@ def test_a_stop_that_worked_succeeds_although_its_container_leaves_afterwards(co
 )
 def test_the_wait_for_ha_ends_once_the_container_has_left(confined, kind, container, command):
     host = confined.host
-    host.add(104, snapshots=["old"], **container)
+    host.add(104, **container)
     with host.hold("ha", 104):
         request = confined.background(change, confined, kind)
         host.wait_until_held("ha", 104)
