@@ -1584,9 +1584,12 @@ class Change:
         now = self.fetch_remains()
         outcome = outcome_of(self.steps, self.before, now)
         if outcome == NOTHING_DONE:
-            if error.status == 404 and self.node.name != self.ct.node.name:
-                message = f"VM {self.vm_id} has migrated to another node; retry"
-                return failure(ApiError(503, message, error.details), outcome)
+            try:  # pct cannot tell a container that has moved from a deleted one
+                if error.status == 404 and find(self.vm_id).node.name != self.ct.node.name:
+                    message = f"VM {self.vm_id} has migrated to another node; retry"
+                    error = ApiError(503, message, error.details)
+            except ApiError as not_found:
+                error = ApiError(not_found.status, not_found.message, error.details)
             return failure(error, outcome)
 
         body = error.body(outcome)

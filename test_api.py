@@ -9348,6 +9348,30 @@ def test_a_power_request_names_the_unmanaged_node_that_its_container_left_for(
     assert response.body == change(confined, kind).body
 
 
+@pytest.mark.parametrize(
+    "kind", ["set", "resize", "snapshot", "delsnapshot", "rollback", "clone", "destroy", "reboot"]
+)
+def test_a_change_that_finds_no_configuration_names_the_unmanaged_node(confined, kind):
+    confined.host.add(104, running=kind == "reboot", snapshots=["old"])
+    confined.host.inject(kind, 104, stderr=NO_CONFIG)
+    response = change_while_it_leaves(confined, kind, kind)
+    assert_error(response, 404, "nothing_done", error=UNMANAGED, details=NO_CONFIG)
+    assert response.body["error"] == change(confined, kind).body["error"]
+
+
+def test_a_change_whose_container_is_deleted_meanwhile_says_that_it_does_not_exist(confined):
+    host = confined.host
+    host.add(104)
+    host.inject("set", 104, stderr=NO_CONFIG)
+    with host.hold("set", 104):
+        request = confined.background(change, confined, "set")
+        host.wait_until_held("set", 104)
+        host.config_path(104).unlink()
+        write_vmlist(host.directory)
+    error = "VM 104 does not exist"
+    assert_error(request.result(), 404, "nothing_done", error=error, details=NO_CONFIG)
+
+
 def test_a_stop_that_worked_succeeds_although_its_container_leaves_afterwards(confined):
     confined.host.add(104, running=True)
     assert_success(change_while_it_leaves(confined, "stop", "stop"), "Stopped VM 104")
