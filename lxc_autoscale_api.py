@@ -1647,11 +1647,13 @@ class Change:
         repairs = [*deletions, *self.repairs]
         if self.should_run and now and now[self.vm_id].text and not now[self.vm_id].runs:
             repairs.append(f"pct start {self.vm_id}")
-        return " ".join(filter(None, [*sentences, self.how_to_repair(locked, repairs)]))
+        return " ".join(filter(None, [*sentences, self.how_to_repair(now, locked, repairs)]))
 
-    def how_to_repair(self, locked: list[Container], repairs: list[str]) -> str:
+    def how_to_repair(self, now: Containers, locked: list[Container], repairs: list[str]) -> str:
         """Return the end of the advice: the commands that unlock the container, and the repairs."""
-        where = f"When no task is using VM {self.vm_id}, run on node '{self.node.name}'"
+        # The repairs follow a source that has moved, but a locked clone stays on its node.
+        moved_to = now[self.vm_id].moved_to if now and repairs else ""
+        where = f"When no task is using VM {self.vm_id}, run on node '{moved_to or self.node.name}'"
         if any(ct.conf.lock == "rollback" for ct in locked):
             line = " && ".join([self.rollback_repair, *repairs])
             start = " If only the start fails, repeat only the start." if repairs else ""

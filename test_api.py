@@ -9439,6 +9439,28 @@ def test_a_container_that_has_left_gets_no_advice_for_its_old_node(confined, kin
     assert response.body["details"].splitlines()[-1] == "VM 104 has moved to node 'pve2'"
 
 
+def test_the_advice_for_a_temporary_snapshot_names_the_node_that_has_it(confined):
+    host = confined.host
+    host.add(104, running=True)
+    host.inject("clone", 104, stderr=NO_CONFIG)
+    response = change_while_it_leaves(confined, "clone", "clone")
+    (name,) = host.snapshots(104)
+    details = Mentions(f"run on node 'pve2': pct delsnapshot 104 {name}")
+    assert_error(response, 500, "incomplete", error=NO_CONFIG, details=details)
+
+
+def test_the_advice_to_unlock_a_clone_keeps_its_node_if_the_source_has_left(confined):
+    host = confined.host
+    host.add(104)
+    host.inject("start", 105, stderr="CT is locked (disk)")
+    with host.hold("start", 105):
+        request = confined.background(change, confined, "clone")
+        host.wait_until_held("start", 105)
+        host.migrate(104, "pve2")
+        host.append_to_config(105, "lock: disk")
+    assert request.result().body["details"].endswith("run on node 'pve1': pct unlock 105")
+
+
 def test_a_growth_succeeds_although_its_container_leaves_afterwards(confined):
     confined.host.add(104)
     grown = "The filesystem on /dev/pve/vm-104-disk-0 is now 3407872 (4k) blocks long.\n"
