@@ -500,7 +500,8 @@ def verify_resize(change: Change, disk: str, wanted: int, step: Step) -> str | N
     if size == old.size or (step.exit and size != wanted and not step.shows_work()):
         found = f"size= of {disk} of VM {vm_id} is {in_unit(size, GIB)} GB, not {wanted_gb} GB"
         return error or f"pct exited {step.exit}, and {found}; the disk may have grown"
-    if size and in_unit(size, GIB) != wanted_gb:  # pct adds to the real size, and not to size=
+    # pct adds to the real size, and not to size=. A container that has left the node has no size.
+    if size and in_unit(size, GIB) != wanted_gb:
         sizes = f"from {in_unit(old.size, GIB)} GB to {in_unit(size, GIB)} GB"
         change.warn(f"{disk} of VM {vm_id} has changed {sizes}, not to {wanted_gb} GB")
     ended_cleanly = step.exit == 0 and not error
@@ -1588,8 +1589,8 @@ class Change:
                 if error.status == 404 and find(self.vm_id).node.name != self.ct.node.name:
                     message = f"VM {self.vm_id} has migrated to another node; retry"
                     error = ApiError(503, message, error.details)
-            except ApiError as not_found:
-                error = ApiError(not_found.status, not_found.message, error.details)
+            except ApiError as lookup_error:
+                error = ApiError(lookup_error.status, lookup_error.message, error.details)
             return failure(error, outcome)
 
         body = error.body(outcome)
