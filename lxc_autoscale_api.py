@@ -1304,6 +1304,8 @@ def wait_until(change: Change, vm_id: int, runs: bool, step: Step, stop_timeout:
     for _ in attempts(STATE_SECONDS, POLL_SECONDS):
         ct = wait_out_start(change, vm_id) if runs else change.fetch_now(vm_id)
         if ct.runs == runs:
+            if not runs and (lock := ct.conf.lock) in RESTARTING_LOCKS:
+                change.warn(f"VM {vm_id} is locked ({lock}), and that task may start it again")
             return
     state = "not running" if runs else "still running"
     raise ApiError(500, f"pct exited 0, but VM {vm_id} is {state}", step.printed)

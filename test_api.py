@@ -714,6 +714,39 @@ def test_a_stopped_container_whose_task_will_not_start_it_is_already_stopped(api
 
 
 @on_both_nodes
+@table(
+    "kind, lock, message",
+    {
+        "shutdown, backup": ("shutdown", "backup", "Shut down VM 104"),
+        "stop, backup": ("stop", "backup", "Stopped VM 104"),
+        "stop, migration": ("stop", "migrate", "Stopped VM 104"),
+        "stop, rollback": ("stop", "rollback", "Stopped VM 104"),
+    },
+)
+def test_a_stop_that_worked_warns_of_a_task_that_may_undo_it(cluster, node, kind, lock, message):
+    cluster.host.add(104, node=node, running=True)
+    cluster.host.inject(kind, 104, exit_status=0, works=True, lock=lock)
+    warning = f"VM 104 is locked ({lock}), and that task may start it again"
+    assert_success(change(cluster, kind), message, {"warnings": [warning]})
+
+
+@table(
+    "kind, lock, message",
+    {
+        "stop, snapshot": ("stop", "snapshot", "Stopped VM 104"),
+        "shutdown, clone": ("shutdown", "disk", "Shut down VM 104"),
+        "start, backup": ("start", "backup", "Started VM 104"),
+        "reboot, backup": ("reboot", "backup", "Rebooted VM 104"),
+    },
+)
+def test_a_lock_that_does_not_undo_a_power_request_gets_no_warning(api, kind, lock, message):
+    api.host.add(104, running=kind != "start")
+    api.host.inject(kind, 104, exit_status=0, works=True, lock=lock)
+    assert_success(change(api, kind), message)
+    assert api.host.config(104)["lock"] == lock
+
+
+@on_both_nodes
 def test_a_container_whose_start_is_still_mounting_its_disks_is_stopped(cluster, node):
     cluster.host.add(104, node=node)
     set_command_socket(cluster.host.directory, 104, True)
