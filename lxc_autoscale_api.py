@@ -1219,9 +1219,7 @@ def start_container(change: Change, vm_id: int) -> None:
 def stop_container(change: Change, vm_id: int) -> None:
     """Hard stop: kill all processes of a container.
 
-    A container can count as stopped while its pre-start hook runs, or while somebody else's reboot
-    or migration has it down. A stop or shutdown that arrives then gets 200 but does nothing, and
-    the container starts.
+    A stop or shutdown during the pre-start hook can get 200, although the container then starts.
     """
     set_power(change, STOP, vm_id)
 
