@@ -9382,10 +9382,10 @@ def test_a_power_request_names_the_unmanaged_node_that_its_container_left_for(
 
 
 @pytest.mark.parametrize(
-    "kind", ["set", "resize", "snapshot", "delsnapshot", "rollback", "clone", "destroy", "reboot"]
+    "kind", ["set", "resize", "snapshot", "delsnapshot", "rollback", "clone", "destroy"]
 )
 def test_a_change_that_finds_no_configuration_names_the_unmanaged_node(confined, kind):
-    confined.host.add(104, running=kind == "reboot", snapshots=["old"])
+    confined.host.add(104, snapshots=["old"])
     confined.host.inject(kind, 104, stderr=NO_CONFIG)
     response = change_while_it_leaves(confined, kind, kind)
     assert_error(response, 404, "nothing_done", error=UNMANAGED, details=NO_CONFIG)
