@@ -124,7 +124,7 @@ trap 'exit 1' HUP INT TERM
 # If the key is a credential, only the service gets it from systemd. Here a stand-in will do.
 export CREDENTIALS_DIRECTORY="$TMP"
 if grep -qs '^[^#]*Credential.*=' "$UNIT.d"/*.conf; then
-    echo stand-in-for-the-key >"$TMP/api_key"
+    echo stand-in-for-the-credential >"$TMP/api_key"
 elif grep -qs '^[^#]*Credential.*=' "$UNIT"; then
     refuse "an upgrade replaces $UNIT, which names a credential.
 On $HOST, run \"systemctl edit $NAME\", enter [Service] and that line, and then run: $INSTALL"

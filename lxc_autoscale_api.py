@@ -6302,12 +6302,15 @@ def find_warnings(path: str, document: Document, new: Config) -> Iterator[str]:
         danger = "anyone who reaches the port can destroy containers"
         yield f"{place}: with this setting, authentication is off: {danger}"
     example = r"(?i)(?<![a-z0-9])(your|change[-_]?(me(?!mory)|this)|replace[-_]?(me|with)|a1b2c3d4)"
-    variable = r"\$[{(]|\{\{.+\}\}|^\$\w+$|^%\w+%$|^<.*>$"
+    variable = r"\$[{(]|\{\{.+\}\}|^\$\w+(/|$)|^%\w+%$|^<.*>$"
+    # A path, a URL or a name. A leading slash is no sign, because base64 can begin with one.
+    reference = r"/(etc|home|mnt|opt|root|run|srv|usr|var)/|://|(?i:[-_./](key|secret|token))$"
     for key in new.roles:
-        if re.search(example, key) or re.search(variable, key):
-            warning = "looks like an example or a variable, but that very text is the key"
-            advice = "replace it (openssl rand -hex 32); nothing in this file is expanded"
-            yield f"{path}: key {fingerprint(key)} {warning}; {advice}"
+        if any(re.search(pattern, key) for pattern in (example, variable, reference)):
+            warning = "looks like an example, variable, path or URL, but that very text is the key"
+            advice = "remove it, or replace it (openssl rand -hex 32)"
+            reason = "nothing in this file is expanded, and any api_key overrides LoadCredential="
+            yield f"{path}: key {fingerprint(key)} {warning}; {advice}; {reason}"
 
 
 def build_config(document: Document, credential: str) -> Config:

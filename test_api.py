@@ -26,6 +26,7 @@ The sections, each of which begins with a comment, come in this order:
 """
 
 import ast
+import base64
 import concurrent.futures
 import contextlib
 import ctypes
@@ -48,6 +49,7 @@ import sys
 import tempfile
 import textwrap
 import time
+import uuid
 from collections import namedtuple
 from pathlib import Path
 from types import SimpleNamespace
@@ -10342,6 +10344,56 @@ def test_a_key_that_only_shares_letters_with_an_example_gets_no_warning(check_co
     assert (result.returncode, result.stderr) == (0, "")
 
 
+@pytest.mark.parametrize(
+    "key",
+    [
+        "/etc/lxc_autoscale_ml/api_key",
+        "/run/secrets/autoscale",
+        "file:/root/autoscale.txt",
+        "./secrets/autoscale.key",
+        "op://infra/autoscale/credential",
+        "LXC_AUTOSCALE_API_KEY",
+        "LXC_AUTOSCALE_TOKEN",
+        "vault_autoscale_secret",
+        "$CREDENTIALS_DIRECTORY/api_key",
+        "$HOME/autoscale.txt",
+    ],
+)
+def test_a_reference_to_a_key_loads_with_a_warning(check_config, key):
+    result = check_config(f"authentication:\n  api_key: {key}\n")
+    warning = Mentions("warning", fingerprint(key), "remove it", "replace it", "LoadCredential=")
+    assert (result.returncode, result.stderr.splitlines()) == (0, [warning])
+    assert result.stdout.splitlines() == ["FILE: ok", f"key {fingerprint(key)}"]
+    assert key not in result.stderr
+
+
+@table(
+    "lines",
+    {
+        "api_keys": "  api_keys: [{}]\n",
+        "read_only_keys": "  read_only_keys: [{}]\n",
+        "pool_keys": "pool_keys:\n  web: [{}]\n",
+        "a role": "role_web:\n  keys: [{}]\n  changes: []\n",
+    },
+)
+def test_a_reference_to_a_key_gets_a_warning_in_every_list(check_config, lines):
+    key = "/run/secrets/autoscale"
+    result = check_config(MINIMAL_CONFIG + lines.format(key))
+    warning = Mentions("warning", fingerprint(key))
+    assert (result.returncode, result.stderr.splitlines()) == (0, [warning])
+
+
+def test_random_keys_get_no_warning(check_config):
+    generator = random.Random(1)
+    keys = ["/9j4Qm/x7Lw2/Zr0bT5nVg==", "p3Xw8Lq1Zr6Tn0Vb5Hs2mKEY"]
+    for _ in range(200):
+        data = generator.randbytes(24)
+        keys += [data.hex(), str(uuid.UUID(bytes=data[:16]))]
+        keys += [base64.b64encode(data).decode(), base64.urlsafe_b64encode(data[::-1]).decode()]
+    result = check_config(f"authentication:\n  api_keys: {json.dumps(keys)}\n")
+    assert accepted_keys(result) == [fingerprint(key) for key in keys]
+
+
 def test_a_tab_in_a_comment_is_not_blamed(check_config):
     result = check_config(MINIMAL_CONFIG + "server:\n  port: 99999 #\tmine\n")
     assert (refused_lines(result), "tab" in result.stderr) == ([4], False)
@@ -14036,6 +14088,15 @@ def test_an_upgrade_does_not_overwrite_a_credential_in_the_unit(installer):
     result = installer.run()
     assert (result.returncode, result.stderr) == (1, Mentions(f"systemctl edit {NAME}"))
     assert (installer.files(), installer.systemctl_calls()) == (before, [])
+
+
+def test_an_upgrade_warns_of_a_credentials_path_in_place_of_the_key(installer):
+    installer.install_files()
+    installer.write(CONFIG_FILE, "authentication:\n  api_key: /etc/lxc_autoscale_ml/api_key\n")
+    installer.write(DROP_IN, CREDENTIAL)
+    result = installer.run(SYSTEMCTL="")
+    warning = Mentions("warning", fingerprint("/etc/lxc_autoscale_ml/api_key"), "remove it")
+    assert (result.returncode, result.stderr.splitlines()) == (0, [warning])
 
 
 @needs("curl")
