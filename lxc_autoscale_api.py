@@ -6301,6 +6301,11 @@ def find_warnings(path: str, document: Document, new: Config) -> Iterator[str]:
         place = f"{path}:{document.lines['authentication.enabled']}"
         danger = "anyone who reaches the port can destroy containers"
         yield f"{place}: with this setting, authentication is off: {danger}"
+    for proxy in map(ipaddress.ip_interface, filter(None, new.server.trusted_proxies)):
+        if int(proxy) & int(proxy.hostmask):  # host bits, as in the output of `ip address`
+            place = f"{path}:{document.lines['server.trusted_proxies']}"
+            advice = f"write {proxy.ip}, or {proxy.network} only if all its hosts are proxies"
+            yield f"{place}: {proxy} in server.trusted_proxies trusts a whole network; {advice}"
     example = r"(?i)(?<![a-z0-9])(your|change[-_]?(me(?!mory)|this)|replace[-_]?(me|with)|a1b2c3d4)"
     variable = r"\$[{(]|\{\{.+\}\}|^\$\w+(/|$)|^%\w+%$|^<.*>$"
     # A path, a URL or a name. A leading slash is no sign, because base64 can begin with one.

@@ -10448,6 +10448,26 @@ def test_an_empty_list_in_brackets_is_a_value(check_config):
     assert accepted_keys(result) == [fingerprint(KEY_A)]
 
 
+@table(
+    "entry, address, network",
+    {
+        "IPv4": ("192.0.2.10/24", "192.0.2.10", "192.0.2.0/24"),
+        "a netmask": ("192.0.2.10/255.255.255.0", "192.0.2.10", "192.0.2.0/24"),
+        "IPv6": ("2001:db8::10/64", "2001:db8::10", "2001:db8::/64"),
+    },
+)
+def test_a_trusted_proxy_with_host_bits_loads_with_a_warning(check_config, entry, address, network):
+    result = check_config(f"{MINIMAL_CONFIG}server:\n  trusted_proxies: ['::1', '{entry}']\n")
+    warning = Mentions("warning: FILE:4: ", f"write {address}, or {network} only if")
+    assert (result.returncode, result.stderr.splitlines()) == (0, [warning])
+
+
+def test_trusted_proxies_without_host_bits_get_no_warning(check_config):
+    proxies = ["192.0.2.10", "192.0.2.10/32", "192.0.2.0/24", "2001:db8::/64", "fe80::1%vmbr0", ""]
+    result = check_config(f"{MINIMAL_CONFIG}server:\n  trusted_proxies: {json.dumps(proxies)}\n")
+    assert accepted_keys(result) == [fingerprint(KEY_A)]
+
+
 def test_allowed_without_items_allows_everything_and_is_logged_at_start_and_reload(start):
     api = start(containers={"allowed": None})
     api.host.add(104)
