@@ -13362,7 +13362,7 @@ def test_the_manuals_requests_get_400_until_their_placeholders_are_filled_in(api
         if re.search(r'vm_id(=|": )(CLONE_)?ID', block):
             run_in_shell(api, tmp_path, sleep_once + definitions() + block, CHANGE_ID="once")
     assert api.stop() == 0
-    assert re.findall(r" /\S+ (\d+) ", api.log("access_log")) == ["400"] * 22
+    assert re.findall(r" /\S+ (\d+) ", api.log("access_log")) == ["400"] * 23
     assert api.host.changes() == []
 
 
@@ -13372,7 +13372,7 @@ def test_the_everyday_requests_work_once_they_are_filled_in(api, tmp_path):
     script = "".join(code_blocks(read_page("everyday")))
     script = fill_in(script, ID=104, CLONE_ID=105, NAME="mine", NODE="proxmox")
     printed = run_in_shell(api, tmp_path, definitions() + script).stdout
-    assert [json.loads(line)["status"] for line in printed.splitlines()] == ["success"] * 12
+    assert [json.loads(line)["status"] for line in printed.splitlines()] == ["success"] * 13
     assert api.host.changes() == [
         "pct set 104 --cores 4",
         "pct set 104 --memory 4096",
