@@ -16,6 +16,7 @@ server:
   tls_certificate: ""
   tls_key: ""
   # Reverse proxies whose X-Forwarded-For or X-Real-IP header is believed. Networks are allowed.
+  # Each must add the client's address to X-Forwarded-For; with X-Real-IP alone, it can be forged.
   trusted_proxies: ["127.0.0.1", "::1"]
   # Maximum number of open connections. One client may hold half of them; loopback and trusted
   # proxies may hold all. Further ones get 503, or are closed if TLS is on. Keep-alive connections
@@ -54,9 +55,10 @@ pool_keys:
   # web/blue: ["ANOTHER_KEY"]
 
 rate_limiting:
-  # Whether requests are rate limited. Requests over 127.0.0.1 and ::1 never are, nor is an open
-  # /metrics. Scrapes with a valid key are counted apart from other requests. A scrape with a wrong
-  # or missing key also counts as an ordinary request, so that keys cannot be guessed quickly.
+  # Whether requests are rate limited. Direct requests from 127.0.0.1 and ::1 are exempt, but not
+  # those that a trusted proxy forwards. /metrics is exempt while it needs no key.
+  # Scrapes with a valid key are counted apart from other requests. A scrape with a wrong or
+  # missing key also counts as an ordinary request, so that keys cannot be guessed quickly.
   enabled: true
   # Number of requests that one IPv4 address or IPv6 /64 may send within time_window_seconds.
   max_requests_per_minute: 120
