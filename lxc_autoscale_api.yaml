@@ -16,7 +16,8 @@ server:
   tls_certificate: ""
   tls_key: ""
   # Reverse proxies whose X-Forwarded-For or X-Real-IP header is believed. Networks are allowed.
-  # Each must add the client's address to X-Forwarded-For; with X-Real-IP alone, it can be forged.
+  # A proxy must add the client's address to X-Forwarded-For. If it sets only X-Real-IP, clients
+  # can forge their address.
   trusted_proxies: ["127.0.0.1", "::1"]
   # Maximum number of open connections. One client may hold half of them; loopback and trusted
   # proxies may hold all. Further ones get 503, or are closed if TLS is on. Keep-alive connections
@@ -55,8 +56,8 @@ pool_keys:
   # web/blue: ["ANOTHER_KEY"]
 
 rate_limiting:
-  # Whether requests are rate limited. Direct requests from 127.0.0.1 and ::1 are exempt, but not
-  # those that a trusted proxy forwards. /metrics is exempt while it needs no key.
+  # Whether requests are rate limited. Direct requests from 127.0.0.1 and ::1 are exempt, and so is
+  # /metrics while it needs no key. A local client behind a trusted proxy is not exempt.
   # Scrapes with a valid key are counted apart from other requests. A scrape with a wrong or
   # missing key also counts as an ordinary request, so that keys cannot be guessed quickly.
   enabled: true

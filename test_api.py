@@ -10389,7 +10389,8 @@ def test_random_keys_get_no_warning(check_config):
     for _ in range(200):
         data = generator.randbytes(24)
         keys += [data.hex(), str(uuid.UUID(bytes=data[:16]))]
-        keys += [base64.b64encode(data).decode(), base64.urlsafe_b64encode(data[::-1]).decode()]
+        for encode in base64.b64encode, base64.urlsafe_b64encode:
+            keys.append(encode(generator.randbytes(24)).decode())
     result = check_config(f"authentication:\n  api_keys: {json.dumps(keys)}\n")
     assert accepted_keys(result) == [fingerprint(key) for key in keys]
 
