@@ -57,7 +57,8 @@ pool_keys:
 
 rate_limiting:
   # Whether requests are rate limited. Direct requests from 127.0.0.1 and ::1 are exempt, and so is
-  # /metrics while it needs no key. A local client behind a trusted proxy is not exempt.
+  # /metrics while it needs no key. If a trusted proxy adds the client's address, even a local
+  # client is limited. If a proxy on the node does not add it, the proxy's clients are exempt.
   # Scrapes with a valid key are counted apart from other requests. A scrape with a wrong or
   # missing key also counts as an ordinary request, so that keys cannot be guessed quickly.
   enabled: true
