@@ -122,6 +122,7 @@ trap 'rm -r "$TMP"' EXIT
 trap 'exit 1' HUP INT TERM
 
 # If the key is a credential, only the service gets it from systemd. Here a stand-in will do.
+# The stand-in must not end in "key", or --check-config warns that it looks like a variable.
 export CREDENTIALS_DIRECTORY="$TMP"
 if grep -qs '^[^#]*Credential.*=' "$UNIT.d"/*.conf; then
     echo stand-in-for-the-credential >"$TMP/api_key"

@@ -6308,7 +6308,7 @@ def find_warnings(path: str, document: Document, new: Config) -> Iterator[str]:
             yield f"{place}: {proxy} in server.trusted_proxies trusts a whole network; {advice}"
     example = r"(?i)(?<![a-z0-9])(your|change[-_]?(me(?!mory)|this)|replace[-_]?(me|with)|a1b2c3d4)"
     variable = r"\$[{(]|\{\{.+\}\}|^\$\w+(/|$)|^%\w+%$|^<.*>$"
-    # A path, a URL or a name. A leading slash is not enough: a base64 key can begin with one.
+    # A leading slash is no sign of a path, because a base64 key can begin with a slash.
     reference = r"/(etc|home|mnt|opt|root|run|srv|usr|var)/|://|(?i:[-_./](key|secret|token))$"
     for key in new.roles:
         if any(re.search(pattern, key) for pattern in (example, variable, reference)):
