@@ -1232,11 +1232,20 @@ def shut_down_container(change: Change, vm_id: int, timeout: int = 60) -> None:
 
 @Endpoint("POST", "/power/reboot", "Rebooted VM {vm_id}", effect="starts")
 def reboot_container(change: Change, vm_id: int, timeout: int = 60) -> None:
-    """Reboot a container, with a hard stop if it is still running after the timeout."""
+    """Reboot a container, with a hard stop if it is still running after the timeout.
+
+    `pct` does not report that hard stop. So every successful reboot that takes at least `timeout`
+    seconds gets a warning, even if only the start was slow.
+    """
     change.ct.refuse_if_locked(harmless="mounted")  # pct would stop it, and then fail to start it
     if change.ct.runs and (ha := ha_state(vm_id)):
         refuse_restart_under_ha(change.ct, ha, harmless="mounted")
-    wait_until(change, vm_id, True, change.pct(REBOOT, timeout=timeout))
+    started = time.monotonic()
+    step = change.pct(REBOOT, timeout=timeout)
+    if time.monotonic() - started >= timeout:
+        cause = f"the reboot took at least its timeout of {timeout} s"
+        change.warn(f"VM {vm_id} may have been killed, and may have lost unsaved data: {cause}")
+    wait_until(change, vm_id, True, step)
 
 
 # Starting and stopping, with and without Proxmox HA

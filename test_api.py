@@ -593,8 +593,8 @@ CASES = {
     ),
     "reboot": Case("reboot", {}, RUNNING, ["pct reboot 104 --timeout 60"], "Rebooted VM 104", True),
     "reboot under HA with a timeout": Case(
-        "reboot", {"timeout": 7}, RUNNING_UNDER_HA,
-        ["pct reboot 104 --timeout 7"],
+        "reboot", {"timeout": 70}, RUNNING_UNDER_HA,
+        ["pct reboot 104 --timeout 70"],
         "Rebooted VM 104", True,
     ),
 }  # fmt: skip
@@ -683,6 +683,25 @@ def test_a_lock_that_arrives_after_the_check_leaves_a_reboot_incomplete(cluster,
     assert_error(request.result(), 500, "incomplete", error=error, details=details)
     assert host.changes(node) == ["pct reboot 104 --timeout 60"]
     assert (host.is_running(104), host.config(104)["lock"]) == (False, "backup")
+
+
+@on_both_nodes
+@table(
+    "kind, timeout, warnings",
+    {
+        "reboot at its timeout": ("reboot", 1, [Mentions("VM 104 may have been killed", "1 s")]),
+        "reboot within its timeout": ("reboot", 60, []),
+        "shutdown, which never kills": ("shutdown", 1, []),
+    },
+)
+def test_a_reboot_that_reaches_its_timeout_warns_of_a_kill(cluster, node, kind, timeout, warnings):
+    host = cluster.host
+    host.add(104, node=node, running=True)
+    with host.hold(kind, 104):
+        request = cluster.background(change, cluster, kind, timeout=timeout)
+        host.wait_until_held(kind, 104)
+        time.sleep(1)
+    assert_success(request.result(), TEXT, warned(warnings))
 
 
 def test_a_command_inherits_only_the_path(start):
