@@ -2518,6 +2518,14 @@ WARNING = any_of(
 # What a resize prints on stdout if the file system has grown with the volume, and if it has not.
 GROWN = r"^The filesystem on .* is now \d+"
 NOT_GROWN = any_of("Failed to update the container's filesystem", "Nothing to do!")
+# Proxmox and LXC quote a line that they cannot parse, and its value may be a password.
+QUOTE = any_of(
+    r"vm \d+ - unable to parse config: ",
+    r'(?:at line "|configuration line: )(?= *lxc\.(?:environment|init\.cmd))',
+)
+# The name of such a line. A word before a final = is not a name, but may be a key in base64.
+QUOTED_NAME = r'[ "-]*(?:export )?\w[\w.-]*(?: *: ?| += ?|=(?="?[^\s="]))'
+QUOTED_LINE = re.compile(rf"({QUOTE})({QUOTED_NAME})?.*")
 
 
 class Command(NamedTuple):
@@ -2593,7 +2601,7 @@ HA_MANAGER = Command(
 
 
 class Step:
-    """A command that was started, and what it printed."""
+    """A command that was started, and what it printed, without the values of quoted lines."""
 
     def __init__(
         self, command: Command, argv: list[str], exit: int | None, stdout: str, stderr: str
@@ -2601,6 +2609,7 @@ class Step:
         self.command = command
         self.argv = argv
         self.exit = exit  # negative for a signal, None if it is unknown
+        stdout, stderr = (QUOTED_LINE.sub(r"\1\2[hidden]", text) for text in (stdout, stderr))
         self.printed = "\n".join(filter(None, [stdout.strip(), stderr.strip()]))[-MAX_DETAILS:]
         self.out = significant_lines(stdout)
         self.err = significant_lines(stderr)

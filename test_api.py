@@ -6357,6 +6357,53 @@ def test_which_output_of_a_successful_command_is_a_warning(api, command, stdout,
     assert_success(change(api, command), TEXT, {"warnings": warnings} if warnings else None)
 
 
+PROXMOX_QUOTE = "vm 104 - unable to parse config: "
+LXC_QUOTE = (
+    "lxc-info: 104: ../src/lxc/parse.c: lxc_file_for_each_line_mmap: 129"
+    ' Failed to parse config file "/var/lib/lxc/104/config" at line "'
+)
+QUOTED_PASSWORD = f"{PROXMOX_QUOTE}DB_PASSWORD=hunter2\n"
+HIDDEN_PASSWORD = f"{PROXMOX_QUOTE}DB_PASSWORD=[hidden]"
+
+
+def assert_password_is_hidden(api):
+    """Check the operation, its record and the logs, once the daemon has written everything."""
+    shown = json.dumps(operations(api))
+    assert api.stop() == 0
+    (record,) = api.host.records.iterdir()
+    for text in shown, record.read_text(), api.log():
+        assert HIDDEN_PASSWORD in text
+        assert "hunter2" not in text
+    assert "hunter2" not in api.log("error_log") + api.log("stderr")
+
+
+@on_both_nodes
+def test_a_warning_hides_the_value_of_a_quoted_line(cluster, node):
+    cluster.host.add(104, node=node)
+    cluster.host.inject("set", 104, exit_status=0, works=True, stderr=QUOTED_PASSWORD)
+    assert_success(change(cluster, "set"), TEXT, warned([HIDDEN_PASSWORD]))
+    assert_password_is_hidden(cluster)
+
+
+@on_both_nodes
+def test_an_error_hides_the_value_of_a_quoted_line_and_keeps_its_outcome(cluster, node):
+    cluster.host.add(104, node=node)
+    stderr = f"{QUOTED_PASSWORD}{OFFLINE}\n"
+    cluster.host.inject("snapshot", 104, stdout=QUOTED_PASSWORD, stderr=stderr)
+    details = f"{HIDDEN_PASSWORD}\n{HIDDEN_PASSWORD}\n{OFFLINE}"
+    assert_error(change(cluster, "snapshot"), 503, "nothing_done", error=OFFLINE, details=details)
+    assert_password_is_hidden(cluster)
+
+
+def test_values_are_hidden_in_linear_time(api):
+    """In quadratic time, these lines take so many minutes that the client gives up."""
+    quotes = "", "vm ", PROXMOX_QUOTE, LXC_QUOTE, LXC_QUOTE + ENV
+    stdout = "".join(f"{quote}{filler * 400_000}\n" for quote in quotes for filler in "a1 -")
+    api.host.add(104)
+    api.host.inject("set", 104, exit_status=0, works=True, stdout=stdout, stderr=QUOTED_PASSWORD)
+    assert_success(change(api, "set"), TEXT, warned([HIDDEN_PASSWORD]))
+
+
 @table(
     "command, lock, running, state",
     {
@@ -12839,6 +12886,52 @@ def test_only_another_task_proves_a_refusal_despite_a_change(name, refusal, near
 def test_output_that_only_resembles_a_preamble_shows_work(harmless, near_miss):
     assert outcomes(step(module.CLONE, OFFLINE, harmless)) == NOTHING_DONE_IF_UNCHANGED
     assert outcomes(step(module.CLONE, OFFLINE, near_miss)) == ALWAYS_INCOMPLETE
+
+
+BASE64_KEY = "yAnz5TF0lXXJte14tji3zlMNq0hd2rYUIgJBgB3fBmk="
+LXC_NO_VALUE = "parse_line: 3099 Invalid argument - Invalid configuration line: "
+
+
+@table(
+    "quote, name, value",
+    {
+        "variable": (PROXMOX_QUOTE, "DB_PASSWORD=", "a=b: c\r\u2028d"),
+        "colon": (PROXMOX_QUOTE, "DB_PASSWORD: ", "hunter2"),
+        "spaces": (PROXMOX_QUOTE, "PrivateKey = ", BASE64_KEY),
+        "quoted value": (PROXMOX_QUOTE, "DB_PASSWORD=", '"hunter 2"'),
+        "shell": (PROXMOX_QUOTE, "export DB_PASSWORD=", "$ecret"),
+        "item of a list": (PROXMOX_QUOTE, '  - "DB_PASSWORD=', 'hunter2"'),
+        "misspelled raw line": (PROXMOX_QUOTE, "lxc.enviroment: ", "DB_PASSWORD=hunter2"),
+        "longer than details": (PROXMOX_QUOTE, "KEY=", "x" * 5000),
+        "in a hook's output": (f"produced output: {PROXMOX_QUOTE}", "KEY=", "hunter2"),
+        "only a password": (PROXMOX_QUOTE, "", "hunter2"),
+        "base64": (PROXMOX_QUOTE, "", BASE64_KEY),
+        "base64 with more padding": (PROXMOX_QUOTE, "", "aHVudGVyMg=="),
+        "base64 with a comment": (PROXMOX_QUOTE, "", f"{BASE64_KEY} # VPN"),
+        "base64 in quotes": (PROXMOX_QUOTE, "", f'"{BASE64_KEY}"'),
+        "command": (PROXMOX_QUOTE, "", "entrypoint redis-server --requirepass hunter2 --port=1"),
+        "LXC's variable": (LXC_QUOTE, f"{ENV} = ", 'DB_PASSWORD: "hunter" 2"'),
+        "LXC's command": (LXC_QUOTE, "lxc.init.cmd = ", '/app --token hunter2"'),
+        "LXC's indented variable": (LXC_QUOTE, "  lxc.environment = ", 'hunter2"'),
+        "LXC's line without =": (LXC_NO_VALUE, "lxc.environment: ", "hunter2"),
+    },
+)
+def test_a_quoted_line_keeps_only_its_name(quote, name, value):
+    text = f"{quote}{name}{value}\n{BACKUP_LOCK}"
+    lines = [f"{quote}{name}[hidden]", BACKUP_LOCK]
+    failed = step(module.SET, text, text)
+    assert (failed.out, failed.err, failed.printed) == (lines, lines, "\n".join(lines * 2))
+
+
+@table(
+    "line",
+    {
+        "LXC's quote of another line": f'{LXC_QUOTE}lxc.idmap = u 0 100000"',
+        "another node's file": f"/etc/pve/nodes/pve2/lxc/104.conf:{ENV}: DB_PASSWORD=hunter2",
+    },
+)
+def test_a_line_that_is_needed_stays_whole(line):
+    assert step(module.SET, stdout=line).out == [line]
 
 
 def test_a_container_that_has_only_stopped_has_changed():
