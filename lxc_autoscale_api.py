@@ -533,9 +533,10 @@ def roll_back(change: Change, vm_id: int, snapshot_name: str) -> None:
     """Roll back to a snapshot. A running container is stopped and started again.
 
     Warnings give each changed setting's old and new value, but only the name of `entrypoint`, `env`
-    (`lxc.environment.runtime` on VE 9) and raw lines, which may hold secrets. Restoring the line of
-    a shrunken disk with `pct set` does not grow it, and only makes `size=` wrong. On ZFS, a grown
-    disk stays large if the snapshot was taken before VE 9; `pct df ID` shows the real size.
+    (`lxc.environment.runtime` on VE 9), raw lines and unknown settings, which may hold secrets.
+    Restoring the line of a shrunken disk with `pct set` does not grow it, and only makes `size=`
+    wrong. On ZFS, a grown disk stays large if the snapshot was taken before VE 9; `pct df ID` shows
+    the real size.
 
     Rolling back a running container needs VE 7.3 or later.
 
@@ -591,6 +592,14 @@ def rollback_warnings(ct: Container, snapshot: Section) -> list[str]:
     return [f"The rollback has {what}" for what in changes]
 
 
+# Other settings may hold a secret: entrypoint, env, or a variable that was mistyped as a setting.
+HARMLESS_SETTINGS = (
+    r"arch|cmode|console|cores|cpulimit|cpuunits|debug|features|hookscript|hostname|memory"
+    r"|nameserver|onboot|ostype|protection|rootfs|searchdomain|startup|swap|tags|template"
+    r"|timezone|tty|unprivileged|(dev|mp|net)\d+"
+)
+
+
 def differences(before: Section, after: Section) -> dict[str, str]:
     """Describe each setting that differs, by its key, without any possible secret."""
     found = {}
@@ -598,7 +607,7 @@ def differences(before: Section, after: Section) -> dict[str, str]:
         old, new = before.values.get(key, "(not set)"), after.values.get(key, "(not set)")
         if old == new or re.fullmatch(r"description|parent|snaptime|lock|unused\d+", key):
             continue
-        if key in ("env", "entrypoint"):
+        if not re.fullmatch(HARMLESS_SETTINGS, key):
             found[key] = key
         elif sorted(old.split(",")) != sorted(new.split(",")):  # options may come in any order
             found[key] = f"{key} from {old} to {new}"

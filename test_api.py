@@ -1730,6 +1730,10 @@ META = "meta: rtime=1790000000000,uid=abcdefghijklmnop2345"
                 changed("lxc.environment.runtime"),
             ],
         ),
+        "variables that were mistyped as settings": (
+            ["db_password: a", "environment: TOKEN=a"], [],
+            [changed("db_password"), changed("environment")],
+        ),
         "the first of two raw lines with one key": (
             ["lxc.idmap: u 0 1 2", "lxc.idmap: g 0 1 2"], ["lxc.idmap: g 0 1 2"],
             [changed("lxc.idmap")],
