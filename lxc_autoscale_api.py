@@ -3813,7 +3813,7 @@ def parse_container_report(columns: list[str]) -> ContainerReport:
         uptime=None if seconds and seconds < 0 else seconds,
         cpus=float_column(cpus) if is_shifted else (leading_number(cpus) or None),
         cpu_share=share,
-        memory_used=int_column(memory_used),
+        memory_used=int_column(memory_used) or None,  # it is 0 without the memory controller
         disk_size=int_column(disk_size),
         disk_used=int_column(disk_used),
         disk_read=int_column(disk_read),

@@ -3952,6 +3952,19 @@ def test_the_status_of_a_local_container_is_read_from_files(api, container, repo
     assert api.host.calls() == []
 
 
+@on_both_nodes
+@table("state, used", {"running": ("running", None), "stopped": ("stopped", 0)})
+def test_memory_usage_is_unknown_without_the_memory_controller(cluster, node, state, used):
+    cluster.host.add(104, node=node, running=state == "running")
+    for name in "current", "stat", "swap.current", "events":
+        (cluster.host.cgroup(104) / f"memory.{name}").unlink(missing_ok=True)
+    cluster.host.report_container(104, **{**REPORT, "status": state, "mem": 0})
+    (listed,) = get_data(cluster, "/resource/vm/list")
+    for status in listed, get_data(cluster, "/resource/vm/status?vm_id=104"):
+        assert (status["status"], status["memory_used"]) == (state, used)
+    assert samples_of(cluster, "container_memory_usage_bytes") == {}
+
+
 def test_a_local_clone_does_not_inherit_the_usage_of_its_id(api):
     api.host.add(103)
     api.host.add(104, running=True)
