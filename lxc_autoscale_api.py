@@ -6340,7 +6340,7 @@ def find_warnings(path: str, document: Document, new: Config) -> Iterator[str]:
     for key in new.roles:
         if any(re.search(pattern, key) for pattern in (example, variable, reference)):
             warning = "looks like an example, variable, path or URL, but that very text is the key"
-            advice = "remove it, or replace it (openssl rand -hex 32)"
+            advice = "replace it (openssl rand -hex 32), or remove it if you use LoadCredential="
             reason = "nothing in this file is expanded, and any api_key overrides LoadCredential="
             yield f"{path}: key {fingerprint(key)} {warning}; {advice}; {reason}"
 

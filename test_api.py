@@ -10444,7 +10444,8 @@ def test_a_key_that_only_shares_letters_with_an_example_gets_no_warning(check_co
 )
 def test_a_reference_to_a_key_loads_with_a_warning(check_config, key):
     result = check_config(f"authentication:\n  api_key: {key}\n")
-    warning = Mentions("warning", fingerprint(key), "remove it", "replace it", "LoadCredential=")
+    advice = "; replace it (openssl rand -hex 32), or remove it if you use LoadCredential="
+    warning = Mentions("warning", fingerprint(key), advice)
     assert (result.returncode, result.stderr.splitlines()) == (0, [warning])
     assert result.stdout.splitlines() == ["FILE: ok", f"key {fingerprint(key)}"]
     assert key not in result.stderr
