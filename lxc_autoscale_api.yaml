@@ -16,6 +16,8 @@ server:
   tls_certificate: ""
   tls_key: ""
   # Reverse proxies whose X-Forwarded-For or X-Real-IP header is believed. Networks are allowed.
+  # List every proxy by the address from which it connects, even if it runs on the node. Keep the
+  # two defaults, or the clients of a proxy that connects from them have no rate limit.
   # A proxy must add the client's address to X-Forwarded-For. If it sets only X-Real-IP, clients
   # can forge their address.
   trusted_proxies: ["127.0.0.1", "::1"]
@@ -58,7 +60,8 @@ pool_keys:
 rate_limiting:
   # Whether requests are rate limited. Direct requests from 127.0.0.1 and ::1 are exempt, and so is
   # /metrics while it needs no key. If a trusted proxy adds the client's address, even a local
-  # client is limited. If a proxy on the node does not add it, the proxy's clients are exempt.
+  # client is limited. The clients of a proxy that is not trusted, or does not add it, are exempt if
+  # the proxy connects from 127.0.0.1 or ::1. From any other address, they share one limit.
   # Scrapes with a valid key are counted apart from other requests. A scrape with a wrong or
   # missing key also counts as an ordinary request, so that keys cannot be guessed quickly.
   enabled: true
@@ -86,6 +89,7 @@ containers:
   # If this list is not empty, only these containers can be changed, and clones get ids from it.
   allowed: []
   # Containers that can be cloned, even if allowed omits them, but not changed in any other way.
+  # Every pool key can read and clone them, with their data.
   clone_only: []
   # Maximum number of cores that a request may set. The default is also the highest valid value.
   max_cores: 128
