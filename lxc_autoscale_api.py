@@ -2530,10 +2530,10 @@ NOT_GROWN = any_of("Failed to update the container's filesystem", "Nothing to do
 # Proxmox and LXC quote a line that they cannot parse, and its value may be a password.
 QUOTE = any_of(
     r"vm \d+ - unable to parse config: ",
-    r'(?:at line "|configuration line: )(?= *lxc\.(?:environment|init\.cmd))',
+    r'(?:at line "|configuration line: )(?= *lxc\.(?:environment|init[._]cmd))',
 )
-# The name of such a line. A word before a final = is not a name, but may be a key in base64.
-QUOTED_NAME = r'[ "-]*(?:export )?\w[\w.-]*(?: *: ?| += ?|=(?="?[^\s="]))'
+# The name of such a line. A key in base64 ends in =, so a value must follow an = without spaces.
+QUOTED_NAME = r"""[ "-]*(?:export )?\w[\w.-]*(?: *: ?| += ?|=(?=["']?[\w$/]))"""
 QUOTED_LINE = re.compile(rf"({QUOTE})({QUOTED_NAME})?.*")
 
 
