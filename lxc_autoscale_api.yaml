@@ -60,8 +60,8 @@ pool_keys:
 rate_limiting:
   # Whether requests are rate limited. Direct requests from 127.0.0.1 and ::1 are exempt, and so is
   # /metrics while it needs no key. If a trusted proxy adds the client's address, even a local
-  # client is limited. The clients of a proxy that is not trusted, or does not add it, are exempt if
-  # the proxy connects from 127.0.0.1 or ::1. From any other address, they share one limit.
+  # client is limited. If a proxy is not trusted, or does not add the client's address, its clients
+  # share one limit. If such a proxy connects from 127.0.0.1 or ::1, they have no limit at all.
   # Scrapes with a valid key are counted apart from other requests. A scrape with a wrong or
   # missing key also counts as an ordinary request, so that keys cannot be guessed quickly.
   enabled: true
