@@ -2532,8 +2532,9 @@ QUOTE = any_of(
     r"vm \d+ - unable to parse config: ",
     r'(?:at line "|configuration line: )(?= *lxc\.(?:environment|init[._]cmd))',
 )
-# The name of such a line. A key in base64 ends in =, so a value must follow an = without spaces.
-QUOTED_NAME = r"""[ "-]*(?:export )?\w[\w.-]*(?: *: ?| += ?|=(?=["']?[\w$/]))"""
+# Its name ends in ":", " =" or "=". A bare "=" counts only before a value: base64 ends in "=" too.
+SEPARATOR = any_of(" *: ?", " += ?", r"""=(?=["']?[\w$/])""")
+QUOTED_NAME = rf'[ "-]*(?:export )?\w[\w.-]*(?:{SEPARATOR})'
 QUOTED_LINE = re.compile(rf"({QUOTE})({QUOTED_NAME})?.*")
 
 
