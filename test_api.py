@@ -7632,6 +7632,20 @@ def test_an_asynchronous_change_survives_a_repetition_that_disconnects(start):
     assert api.host.changes() == ["pct set 104 --cores 3", "pct set 104 --cores 1"]
 
 
+def test_a_queued_change_outlives_its_first_client_once_a_repetition_got_202(api):
+    api.host.add(104)
+    with api.host.hold("snapshot", 104), api.connect() as sock:
+        assert change(api, "snapshot", headers=ASYNC).status == 202
+        api.send(sock, "POST", "/scale/cores", BODY, headers=ONCE)
+        queued, _ = wait_for_states(api, ["waiting", "running"])
+        repeat = change(api, "set", headers={**ONCE, **ASYNC})
+        assert (repeat.status, repeat.body["operation"]) == (202, queued["id"])
+        sock.shutdown(socket.SHUT_WR)
+        assert_error(read_response(sock), 504, "running", operation=queued["id"])
+    wait_for_states(api, ["done", "done"])
+    assert api.host.changes() == ["pct snapshot 104 new", "pct set 104 --cores 1"]
+
+
 def test_a_repeat_after_a_timeout_waits_as_long_as_the_first_request(start):
     api = start(proxmox={"change_timeout_seconds": 1})
     api.host.add(104)
@@ -8325,6 +8339,24 @@ def test_a_keyed_change_waits_until_its_record_is_synced(start):
     assert_success(request.result(), GROWN)
 
 
+# Each sync prints the path of its file or directory.
+PRINT_SYNCS = """
+import os
+os.fsync = lambda fd: print(os.readlink(f"/proc/self/fd/{fd}"), flush=True)
+"""
+
+
+def test_a_new_record_and_its_directory_are_synced_before_the_first_command(start):
+    """A power cut can lose a new file unless its directory is synced too."""
+    api = start(command=released_after(PRINT_SYNCS))
+    api.host.add(104)
+    with api.host.hold("resize", 104):
+        assert change(api, "resize", headers={**ONCE, **ASYNC}).status == 202
+        api.host.wait_until_held("resize", 104)
+        (record,) = api.host.records.resolve().iterdir()
+        assert api.log("stdout").splitlines() == [str(record), str(record.parent)]
+
+
 def test_a_daemon_that_stops_waits_for_the_record_of_its_last_result(start):
     old = start(command=released_after(BAD_DISK))
     old.host.add(104)
@@ -8413,6 +8445,19 @@ def test_a_queued_record_that_cannot_be_updated_is_deleted(api):
         api.host.wait_until_held("resize", 104)
         assert not path.is_symlink()
     wait_for_states(api, ["done", "done"])
+
+
+def test_the_deletion_of_a_queued_record_is_synced_before_the_first_command(start):
+    """Otherwise a power cut could bring the record back, and cause a false nothing_done."""
+    api = start(command=released_after(PRINT_SYNCS))
+    with api.host.hold("resize", 104):
+        with queued_resize(api) as path:
+            wait_until(lambda: read_file(path))
+            earlier = api.log("stdout")
+            path.unlink()
+            path.symlink_to("/dev/full")
+        api.host.wait_until_held("resize", 104)
+        assert api.log("stdout") == f"{earlier}{api.host.records.resolve()}\n"
 
 
 # Like a read-only file system, this refuses to delete a record even if there is none.
