@@ -1174,8 +1174,8 @@ def delete_clone(change: Change, vm_id: int) -> None:
     the container's id but is not in its configuration also stays. On btrfs, freeing the space takes
     5 to 40 s or more.
 
-    A deletion or rollback gets 403 if another container would lose data on a shared volume, but
-    only if that one is in `containers.protected`, or is an owner that you may not change. Equal
+    A deletion or rollback gets 403 if a container in `containers.protected` would lose data on a
+    shared volume. Other restrictions guard only the container that owns the volume. Equal
     names on two nodes are separate volumes only on LVM-thin, ZFS, btrfs and `local`, and only if
     the storage is not marked `shared`, neither container is migrating, and `pvesm list` shows the
     volume on both nodes. So the daemon must manage and reach both. If a storage plugin's names show
