@@ -11794,6 +11794,18 @@ TROUBLES = {
 }
 
 
+def container_series(vm_id, name, trouble):
+    """Return a container's series for promtool, with a value for each minute of seven hours."""
+    series = []
+    for metric, values in {**HEALTHY, **trouble, f'info{{name="{name}"}}': "1+0"}.items():
+        metric, _, more = metric.rstrip("}").partition("{")
+        labels = f'instance="pve:5000",container_id="{vm_id}",{more}'
+        series.append(
+            {"series": f"lxc_autoscale_container_{metric}{{{labels}}}", "values": f"{values}x430"}
+        )
+    return series
+
+
 def assert_promtool_passes(directory, suite):
     (directory / "test.yml").write_text(json.dumps(suite))
     result = run(["promtool", "test", "rules", "test.yml"], cwd=directory)
@@ -11805,15 +11817,7 @@ def test_the_manuals_alerts_name_the_containers_that_are_in_trouble(tmp_path):
     shutil.copy(HERE / "docs/lxc-alerts.yml", tmp_path / "rules.yml")
     series, firing = [], []
     for vm_id, (name, (trouble, alert)) in enumerate(TROUBLES.items(), 100):
-        for metric, values in {**HEALTHY, **trouble, f'info{{name="{name}"}}': "1+0"}.items():
-            metric, _, more = metric.rstrip("}").partition("{")
-            labels = f'instance="pve:5000",container_id="{vm_id}",{more}'
-            series += [
-                {
-                    "series": f"lxc_autoscale_container_{metric}{{{labels}}}",
-                    "values": f"{values}x430",
-                }
-            ]
+        series += container_series(vm_id, name, trouble)
         if alert:
             firing.append({"labels": f'{{alertname="{alert}",name="{name}"}}', "value": 1})
     for vm_id, values in {
@@ -11840,6 +11844,140 @@ def test_the_manuals_alerts_name_the_containers_that_are_in_trouble(tmp_path):
     assert_promtool_passes(tmp_path, {"rule_files": ["rules.yml"], "tests": [test]})
 
 
+SUMMARIES = {
+    "LxcAutoscaleApiDown": "Prometheus cannot scrape lxc_autoscale_api.",
+    "LxcContainerDown": "A container that should start at boot is not running.",
+    "LxcContainerKeepsRestarting": "A container keeps restarting, or its id keeps being reused.",
+    "LxcContainerAtCpuLimit": "A container is at or near its CPU limit.",
+    "LxcContainerOutOfMemory": "The kernel has killed a container's process for lack of memory.",
+    "LxcContainerWaitsForMemory": "A container's processes keep waiting for memory.",
+    "LxcContainerDiskFull": "A container's root disk is short of space.",
+    "LxcMountPointFull": "A container's mount point is short of space.",
+    "LxcContainerStaysLocked": "A container has been locked for a long time.",
+    "LxcSnapshotForgotten": "A container has an old snapshot.",
+    "LxcContainerWithoutBackup": "The daemon knows of no recent successful backup of a container.",
+    "LxcScalingFails": "Scaling requests have failed repeatedly.",
+    "LxcClientKeepsBeingRefused": "The daemon keeps refusing API requests.",
+}
+
+
+def expected_alert(name, labels, description, severity="warning"):
+    return {
+        "exp_labels": {"instance": "pve:5000", "severity": severity, **labels},
+        "exp_annotations": {"summary": SUMMARIES[name], "description": description},
+    }
+
+
+def assert_alert_fires(directory, series, name, *details, **options):
+    """Check that an alert fires once after seven hours; see `expected_alert` for the details."""
+    shutil.copy(HERE / "docs/lxc-alerts.yml", directory / "rules.yml")
+    alerts = [expected_alert(name, *details, **options)]
+    check = {"alertname": name, "eval_time": "7h", "exp_alerts": alerts}
+    test = {"interval": "1m", "input_series": series, "alert_rule_test": [check]}
+    assert_promtool_passes(directory, {"rule_files": ["rules.yml"], "tests": [test]})
+
+
+def test_the_tests_know_the_summary_of_every_alert():
+    rules = (HERE / "docs/lxc-alerts.yml").read_text()
+    assert re.findall(r"- alert: (\w+)", rules) == list(SUMMARIES)
+
+
+@needs("promtool")
+def test_the_alert_for_an_unreachable_daemon_is_critical(tmp_path):
+    series = [{"series": 'up{job="lxc_autoscale_api",instance="pve:5000"}', "values": "0+0x430"}]
+    labels = {"job": "lxc_autoscale_api"}
+    text = (
+        "Prometheus cannot scrape the daemon on pve:5000,"
+        " and so cannot monitor that node's containers."
+    )
+    assert_alert_fires(tmp_path, series, "LxcAutoscaleApiDown", labels, text, severity="critical")
+
+
+PHOTOS = "104 (photos) on pve:5000"
+# For each alert: the trouble, as in TROUBLES, its further labels, and its description.
+CONTAINER_ALERTS = {
+    "LxcContainerDown": (
+        {"up": "0+0"}, {},
+        f"Container {PHOTOS} is not running, although it is set to start at boot.",
+    ),
+    "LxcContainerKeepsRestarting": (
+        TROUBLES["crashing"][0], {},
+        f"Container {PHOTOS} has recently restarted at least 6 times, or its id has been reused.",
+    ),
+    "LxcContainerAtCpuLimit": (
+        {"cpu_seconds_total": "0+28"}, {},
+        f"Container {PHOTOS} is using 93.33% of the CPU time that it may use.",
+    ),
+    "LxcContainerOutOfMemory": (
+        {"oom_kills_total": "0+1"}, {},
+        f"In container {PHOTOS}, the kernel has killed at least one process for lack of memory.",
+    ),
+    "LxcContainerWaitsForMemory": (
+        {"pressure_memory_waiting_seconds_total": "0+31"}, {},
+        f"In container {PHOTOS}, at least one process is waiting for memory 51.67% of the time.",
+    ),
+    "LxcContainerDiskFull": (
+        {"filesystem_size_bytes": "99+0"}, {},
+        f"The root disk of container {PHOTOS} is 85.86% full.",
+    ),
+    "LxcMountPointFull": (
+        {
+            'mountpoint_usage_bytes{disk="mp3",path="/srv"}': "20+0",
+            'mountpoint_available_bytes{disk="mp3",path="/srv"}': "1+0",
+        },
+        {"disk": "mp3", "path": "/srv"},
+        f"mp3 (/srv) of container {PHOTOS} is 95.24% full.",
+    ),
+    "LxcContainerStaysLocked": (
+        {'locked{lock="backup"}': "1+0"}, {"lock": "backup"},
+        f'Container {PHOTOS} has had the lock "backup" for a long time.',
+    ),
+    "LxcSnapshotForgotten": (
+        TROUBLES["old"][0], {},
+        f"The oldest snapshot of container {PHOTOS} is 31d 7h 0m 0s old.",
+    ),
+    "LxcContainerWithoutBackup": (
+        TROUBLES["unsaved"][0], {},
+        (
+            "The daemon on pve:5000 knows of no recent successful backup of container 104 (photos)."
+            " It sees only the last attempt on its own node, and none from before a rename."
+        ),
+    ),
+}  # fmt: skip
+
+
+@needs("promtool")
+@pytest.mark.parametrize("name", CONTAINER_ALERTS)
+def test_a_containers_alert_is_a_warning_that_describes_its_trouble(tmp_path, name):
+    trouble, labels, text = CONTAINER_ALERTS[name]
+    labels = {"container_id": "104", "name": "photos", **labels}
+    assert_alert_fires(tmp_path, container_series(104, "photos", trouble), name, labels, text)
+
+
+@needs("promtool")
+@table(
+    "labels, container",
+    {
+        "on this node": ({"container_id": "104", "name": "photos"}, "container 104 (photos)"),
+        "on another node": ({"container_id": "105"}, "container 105"),
+        "not found": ({"container_id": "unknown"}, "an unknown container"),
+    },
+)
+def test_the_alert_for_failed_scaling_needs_no_name(tmp_path, labels, container):
+    counter = (
+        'lxc_autoscale_scaling_failures_total{instance="pve:5000",'
+        f'container_id="{labels["container_id"]}",resource="ram",reason="failed"}}'
+    )
+    series = [*container_series(104, "photos", {}), {"series": counter, "values": "0+1x430"}]
+    text = (
+        f"Requests to scale the ram of {container} have failed repeatedly, with the reason"
+        ' "failed". The daemon on pve:5000 got them; its log /var/log/autoscaleapi.log has the id'
+        " and the error."
+    )
+    labels = {**labels, "resource": "ram", "reason": "failed"}
+    assert_alert_fires(tmp_path, series, "LxcScalingFails", labels, text)
+
+
 @needs("promtool")
 @table(
     "endpoint, status, counts, fires_at",  # one count for each five minutes
@@ -11861,8 +11999,17 @@ def test_the_manuals_alerts_notice_a_client_that_keeps_being_refused(
     tmp_path, endpoint, status, counts, fires_at
 ):
     shutil.copy(HERE / "docs/lxc-alerts.yml", tmp_path / "rules.yml")
-    name = f'lxc_autoscale_api_requests_total{{endpoint="{endpoint}",status="{status}"}}'
-    alert = {"exp_labels": {"endpoint": endpoint, "status": str(status)}}
+    name = (
+        'lxc_autoscale_api_requests_total{instance="pve:5000",'
+        f'method="POST",endpoint="{endpoint}",status="{status}"}}'
+    )
+    labels = {"method": "POST", "endpoint": endpoint, "status": str(status)}
+    text = (
+        f"The daemon on pve:5000 keeps refusing requests for {endpoint} (method POST) with the"
+        f" status {status}. Its log /var/log/autoscaleapi_access.log has the address of each"
+        " client."
+    )
+    alert = expected_alert("LxcClientKeepsBeingRefused", labels, text)
     checks = [
         {
             "alertname": "LxcClientKeepsBeingRefused",
