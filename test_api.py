@@ -6351,6 +6351,10 @@ OLD_PLUGIN = "old plugin, an upgrade is recommended"
 HOOK_ERROR = "hookscript error for 104 on post-start: command 'x' failed: exit code 3"
 NOT_APPLIED = "unable to apply pending change mp0 : storage 'nas' is disabled"
 NOT_DELETED = "ignore deletion of 'local-zfs:subvol-106-disk-1', CT 104 isn't the owner!"
+# Proxmox drops the first two kinds of line, and keeps the third (parse_pct_config).
+GENERATED_KEY = "vm 104 - lxc.rootfs.path: lxc.rootfs.path is auto generated from rootfs"
+MISPLACED_KEY = "vm 104 - property 'delete' is only allowed in [pve:pending]"
+DEPRECATED_KEY = "vm 104 - lxc.id_map is deprecated and was renamed to lxc.idmap"
 
 
 @table(
@@ -6366,6 +6370,9 @@ NOT_DELETED = "ignore deletion of 'local-zfs:subvol-106-disk-1', CT 104 isn't th
         "pending change at a start": ("start", f"{NOT_APPLIED}\n", "", [NOT_APPLIED]),
         "pending change at a reboot": ("reboot", f"{NOT_APPLIED}\n", "", [NOT_APPLIED]),
         "borrowed volume": ("destroy", f"{NOT_DELETED}\n", "", [NOT_DELETED]),
+        "generated key": ("snapshot", f"{GENERATED_KEY}\n", "", [GENERATED_KEY]),
+        "misplaced key": ("snapshot", f"{MISPLACED_KEY}\n", "", [MISPLACED_KEY]),
+        "deprecated key": ("snapshot", f"{DEPRECATED_KEY}\n", "", []),
     },
 )
 def test_which_output_of_a_successful_command_is_a_warning(api, command, stdout, stderr, warnings):
@@ -6403,6 +6410,20 @@ def test_a_warning_hides_the_value_of_a_quoted_line(cluster, node):
 
 
 @on_both_nodes
+@pytest.mark.parametrize(
+    "kind", ["snapshot", "delsnapshot", "rollback", "clone", "start", "stop", "shutdown", "reboot"]
+)
+def test_a_task_warns_once_of_a_line_that_proxmox_cannot_parse(cluster, node, kind):
+    """A task prints the line on stdout each time that it reads the configuration."""
+    cluster.host.add(104, node=node, running=kind != "start", snapshots=["old"])
+    for command in ("snapshot", "clone", "delsnapshot") if kind == "clone" else (kind,):
+        cluster.host.inject(command, 104, exit_status=0, works=True, stdout=QUOTED_PASSWORD * 2)
+    data = STARTED_CLONE if kind == "clone" else None
+    assert_success(change(cluster, kind), TEXT, warned([HIDDEN_PASSWORD], data))
+    assert_password_is_hidden(cluster)
+
+
+@on_both_nodes
 def test_an_error_hides_the_value_of_a_quoted_line_and_keeps_its_outcome(cluster, node):
     cluster.host.add(104, node=node)
     stderr = f"{QUOTED_PASSWORD}{OFFLINE}\n"
@@ -6418,7 +6439,8 @@ def test_values_are_hidden_in_linear_time(api):
     stdout = "".join(f"{quote}{filler * 400_000}\n" for quote in quotes for filler in "a1 -")
     api.host.add(104)
     api.host.inject("set", 104, exit_status=0, works=True, stdout=stdout, stderr=QUOTED_PASSWORD)
-    assert_success(change(api, "set"), TEXT, warned([HIDDEN_PASSWORD]))
+    warnings = [f"{PROXMOX_QUOTE}[hidden]", HIDDEN_PASSWORD]
+    assert_success(change(api, "set"), TEXT, warned(warnings))
 
 
 @table(
