@@ -8434,6 +8434,35 @@ def queued_resize(api):
         yield api.host.records / f"{change(api, 'resize', headers=ASYNC).body['operation']}.jsonl"
 
 
+# Each line of a record takes a second, so it is still missing if the daemon has not waited for it.
+SLOW_RECORDS = {"broken": {"append_line": "delay"}, "constants": {"RECORD_SECONDS": 600}}
+
+
+def test_an_operation_is_recorded_before_its_client_gets_202(start):
+    old = start(**SLOW_RECORDS)
+    with queued_resize(old) as path:
+        new = restart(start, old, signal.SIGKILL)
+    (row,) = get_data(new, f"/operations?id={path.stem}")
+    assert (row["state"], row["outcome"]) == ("failed", "nothing_done")
+
+
+def test_a_result_is_recorded_before_its_client_gets_it(start):
+    old = start(**SLOW_RECORDS)
+    old.host.add(104)
+    assert_success(change(old, "resize", headers=ONCE), GROWN)
+    new = restart(start, old, signal.SIGKILL)
+    assert_success(change(new, "resize", headers=ONCE), GROWN)
+    assert new.host.changes() == ["pct resize 104 rootfs +5G"]
+
+
+def test_a_cancelled_change_is_recorded_before_the_port_is_free(start):
+    """The next process would take a queued change of a living one for running."""
+    old = start(**SLOW_RECORDS)
+    with queued_resize(old):
+        new = restart(start, old)
+        assert [row["state"] for row in operations(new)] == ["failed", "running"]
+
+
 def test_a_line_after_a_torn_one_is_read(start):
     old = start()
     old.host.add(104)

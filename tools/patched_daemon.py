@@ -2,6 +2,7 @@
 
 import sys
 import threading
+import time
 from pathlib import Path
 
 sys.path.append(str(Path(__file__).resolve().parent.parent))
@@ -17,6 +18,14 @@ def hang(*args, **kwargs):
     threading.Event().wait()
 
 
+def delayed(function):
+    def call(*args, **kwargs):
+        time.sleep(1)
+        return function(*args, **kwargs)
+
+    return call
+
+
 def run(patches, options):
     """Run the module with command-line options, and return the argument for `sys.exit`.
 
@@ -30,6 +39,7 @@ def run(patches, options):
     for name, behaviour in patches["broken"].items():
         if not callable(getattr(module, name, None)):
             return f"cannot patch {name}: the module has no such function"
-        setattr(module, name, {"raise": raise_error, "hang": hang}[behaviour])
+        behaviours = {"raise": raise_error, "hang": hang, "delay": delayed(getattr(module, name))}
+        setattr(module, name, behaviours[behaviour])
     sys.argv = [module.__file__, *options]
     return module.main()
