@@ -2524,7 +2524,8 @@ WARNING = any_of(
     "can't lock file ",
     "unable to apply pending change ",  # a container may start without its new mount point
     "ignore deletion of ",  # a deletion leaves the volumes of others
-    r"vm \d+ - (unable to parse config: |lxc\.rootfs\.|property 'delete')",  # a write drops these
+    # These name a configuration line that Proxmox drops when it writes the file (parse_pct_config).
+    r"vm \d+ - (unable to parse config: |lxc\.rootfs\.|property 'delete')",
 )
 # What a resize prints on stdout if the file system has grown with the volume, and if it has not.
 GROWN = r"^The filesystem on .* is now \d+"

@@ -6414,9 +6414,10 @@ def test_a_warning_hides_the_value_of_a_quoted_line(cluster, node):
     "kind", ["snapshot", "delsnapshot", "rollback", "clone", "start", "stop", "shutdown", "reboot"]
 )
 def test_a_task_warns_once_of_a_line_that_proxmox_cannot_parse(cluster, node, kind):
-    """A task prints the line on stdout each time that it reads the configuration."""
+    """These tasks quote the line on stdout. The clone of a running container runs three tasks."""
     cluster.host.add(104, node=node, running=kind != "start", snapshots=["old"])
-    for command in ("snapshot", "clone", "delsnapshot") if kind == "clone" else (kind,):
+    commands = ["snapshot", "clone", "delsnapshot"] if kind == "clone" else [kind]
+    for command in commands:
         cluster.host.inject(command, 104, exit_status=0, works=True, stdout=QUOTED_PASSWORD * 2)
     data = STARTED_CLONE if kind == "clone" else None
     assert_success(change(cluster, kind), TEXT, warned([HIDDEN_PASSWORD], data))
@@ -8456,7 +8457,7 @@ def test_a_result_is_recorded_before_its_client_gets_it(start):
 
 
 def test_a_cancelled_change_is_recorded_before_the_port_is_free(start):
-    """The next process would take a queued change of a living one for running."""
+    """Otherwise the new daemon would show the cancelled change as running."""
     old = start(**SLOW_RECORDS)
     with queued_resize(old):
         new = restart(start, old)
@@ -11919,10 +11920,10 @@ def expected_alert(name, labels, description, severity="warning"):
     }
 
 
-def assert_alert_fires(directory, series, name, *details, **options):
-    """Check that an alert fires once after seven hours; see `expected_alert` for the details."""
+def assert_alert_fires(directory, series, name, labels, description, severity="warning"):
+    """Check that exactly one alert of this name is firing after seven hours."""
     shutil.copy(HERE / "docs/lxc-alerts.yml", directory / "rules.yml")
-    alerts = [expected_alert(name, *details, **options)]
+    alerts = [expected_alert(name, labels, description, severity)]
     check = {"alertname": name, "eval_time": "7h", "exp_alerts": alerts}
     test = {"interval": "1m", "input_series": series, "alert_rule_test": [check]}
     assert_promtool_passes(directory, {"rule_files": ["rules.yml"], "tests": [test]})
