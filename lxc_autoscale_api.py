@@ -1648,9 +1648,8 @@ class Change:
         sentences = []
         if CLONE in failed and self.may_have_cloned():
             (clone_id,) = self.before.keys() - {self.vm_id}
-            step = failed[CLONE]
-            is_cut_off = step.may_go_on() or re.search(INTERRUPTED, step.last_line)
-            cause = "The copy may be unfinished" if is_cut_off else "The storage may be too full"
+            may_be_full = re.search(HIDDEN_OVERFLOW, failed[CLONE].last_line)
+            cause = "The storage may be too full" if may_be_full else "The copy may be unfinished"
             sentences.append(f"{cause}, and {stray_volumes(clone_id)}.")
         for command in failed:
             # Only a deletion works on volumes without leaving its lock.
@@ -2494,11 +2493,8 @@ NO_PID = "unable to get PID for CT|pid fd$"
 NO_HOTPLUG = "unable to hotplug"  # not the word alone, which a refused name may contain
 # pct gave up waiting, or could not write its list of tasks. What it began may go on.
 GAVE_UP = any_of("(?<!- )got timeout", "command timed out", "monitor socket", "/pve/tasks/")
-# A signal ended pct's task, or a program that it ran. rsync catches the signal, and exits 20.
-INTERRUPTED = any_of(
-    r"received interrupt|got unexpected control message:",
-    r"(interrupted by( unexpected)?|got) signal|'rsync .*exit code 20$",
-)
+# A full storage can cause these errors of a clone without being named. rsync exits 20 on a signal.
+HIDDEN_OVERFLOW = r"command '(mkfs|mount|rsync)\b.*exit code (?!20$)|error in setup task"
 # If rsync's parent is killed, a clone prints only this, and exits 0 (run_fork in PVE::Tools).
 COPY_KILLED = r"malformed JSON string.*PVE/Tools\.pm"
 

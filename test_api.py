@@ -6696,6 +6696,29 @@ def test_a_copy_that_is_cut_off_does_not_blame_its_storage(api, fault):
     assert details != MAY_STAY_LOCKED, "the source was read, and has no lock"
 
 
+@table(
+    "error, is_blamed",
+    {
+        "mkfs": ("command 'mkfs.ext4 -O mmp /dev/pve/vm-105-disk-0' failed: exit code 1", True),
+        "rsync": ("command 'rsync -X '--bwlimit=0' /a/ /b' failed: exit code 23", True),
+        "a damaged copy": ("error in setup task PVE::LXC::Setup::post_clone_hook", True),
+        "another program": ("command 'umount -d /var/lib/lxc/105' failed: exit code 32", False),
+        "a new distribution": ("unsupported Ubuntu version '26.04'", False),
+        "no free address": ("can't find any free ip in zone dhcp1 for IPv4", False),
+        "no ZFS key": ("zfs error: cannot create 'a': encryption root's key is not loaded", False),
+        "the cause is named": ("mkdir /srv/images/105: No space left on device", False),
+    },
+)
+def test_a_failed_copy_blames_its_storage_only_if_the_error_can_hide_that(api, error, is_blamed):
+    api.host.add(104)
+    stdout = "Creating filesystem with 262144 4k blocks and 65536 inodes\n"
+    api.host.inject("clone", 104, stdout=stdout, stderr=f"clone failed: {error}\n")
+    body = change(api, "clone").body
+    assert (body["outcome"], body["details"]) == ("incomplete", STRAY_VOLUME)
+    assert ("may be too full" in body["details"]) == is_blamed
+    assert ("may be unfinished" in body["details"]) != is_blamed
+
+
 @table("stays, is_advised", {"pct has removed it": (False, True), "it exists": (True, False)})
 def test_a_failed_clone_that_its_pool_still_lists_comes_with_advice(api, stays, is_advised):
     api.host.add(104)
