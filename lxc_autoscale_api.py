@@ -2336,7 +2336,7 @@ class Records:
 
 
 def append_line(path: str, line: str, sync: bool) -> None:
-    with open(path, "a", encoding="ascii") as file:
+    with open(path, "a", encoding="utf-8") as file:  # Python would first have to import "ascii"
         file.write(f"\n{line}\n")  # never on a torn line
         if sync:
             file.flush()

@@ -6769,6 +6769,18 @@ def test_commands_run_with_a_python_that_lacks_memfd_create(start):
     assert_error(change(api, "set"), 409, "nothing_done", error=BACKUP_LOCK, details=BACKUP_LOCK)
 
 
+def test_a_change_imports_no_module(start):
+    """An upgrade of the host can remove Python's library while the daemon runs."""
+    api = start(command=[sys.executable, "-vIS", MODULE])  # -v prints each import
+    api.wait_for_log("is listening")
+    at_start = api.log("stderr")
+    assert "import 'json'" in at_start
+    for vm_id, kind in enumerate(CHANGES, 200):
+        api.host.add(vm_id, running=kind != "start", snapshots=["old"])
+        assert change(api, kind, vm_id, headers={"Idempotency-Key": kind}).status == 200, kind
+    assert re.findall("(?m)^import '(.*?)'", api.log("stderr").removeprefix(at_start)) == []
+
+
 def test_an_exception_in_a_change_is_an_internal_error_and_frees_the_container(start):
     api = start(broken={"check_memory_limits": "raise"})
     api.host.add(104)
