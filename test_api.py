@@ -13992,6 +13992,19 @@ def test_the_manual_grows_the_demos_mount_point_exactly_once(demo):
     assert [(row["disk"], row["size_gb"]) for row in shell(read)] == [("mp0", 30)]
 
 
+@needs("curl")
+@pytest.mark.parametrize("page", ["README", "security"])
+def test_the_manuals_requests_to_the_node_itself_use_no_proxy(api, tmp_path, page):
+    _, check, _ = recipe("security", "A key has leaked")
+    scripts = {
+        "README": f'{definitions()}api "$URL/routes"',
+        "security": check.replace("THE LEAKED KEY", KEY),
+    }
+    closed_port = f"http://127.0.0.1:{free_port()}"
+    result = run_in_shell(api, tmp_path, scripts[page], http_proxy=closed_port)
+    assert (result.stderr, result.stdout) == ("", Mentions("/scale/cores"))
+
+
 @needs("curl", "sha256sum", "gzip", "zgrep")
 def test_the_manual_locks_out_a_leaked_key_and_finds_its_changes(api, tmp_path):
     steps = recipe("security", "A key has leaked")
