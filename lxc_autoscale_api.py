@@ -2336,7 +2336,8 @@ class Records:
 
 
 def append_line(path: str, line: str, sync: bool) -> None:
-    with open(path, "a", encoding="utf-8") as file:  # Python would first have to import "ascii"
+    # Unlike ASCII, UTF-8 needs no import, which fails once an upgrade has removed Python's library.
+    with open(path, "a", encoding="utf-8") as file:
         file.write(f"\n{line}\n")  # never on a torn line
         if sync:
             file.flush()
