@@ -2336,7 +2336,7 @@ class Records:
 
 
 def append_line(path: str, line: str, sync: bool) -> None:
-    # Unlike ASCII, UTF-8 needs no import, which fails once an upgrade has removed Python's library.
+    # The ascii codec would need an import, and an upgrade may have removed Python's library.
     with open(path, "a", encoding="utf-8") as file:
         file.write(f"\n{line}\n")  # never on a torn line
         if sync:
@@ -2494,8 +2494,11 @@ NO_PID = "unable to get PID for CT|pid fd$"
 NO_HOTPLUG = "unable to hotplug"  # not the word alone, which a refused name may contain
 # pct gave up waiting, or could not write its list of tasks. What it began may go on.
 GAVE_UP = any_of("(?<!- )got timeout", "command timed out", "monitor socket", "/pve/tasks/")
-# A full storage can cause these errors of a clone without being named. rsync exits 20 on a signal.
-HIDDEN_OVERFLOW = r"command '(mkfs|mount|rsync)\b.*exit code (?!20$)|error in setup task"
+# A clone that fills its storage can fail with these errors, which do not name that cause.
+HIDDEN_OVERFLOW = any_of(
+    r"command '(mkfs|mount|rsync)\b.*exit code (?!20$)",  # rsync exits 20 after a signal
+    "error in setup task",  # the copy may be damaged
+)
 # If rsync's parent is killed, a clone prints only this, and exits 0 (run_fork in PVE::Tools).
 COPY_KILLED = r"malformed JSON string.*PVE/Tools\.pm"
 

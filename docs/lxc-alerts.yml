@@ -2,7 +2,7 @@
 # The join with lxc_autoscale_container_info adds the container's hostname as the label `name`.
 # No container's alert may be critical: some set-ups let a critical alert mute all warnings of its `instance`,
 # which is a whole node here.
-# A summary names no container, so that the alerts that Alertmanager groups have the same summary.
+# A summary names no container, so that grouped alerts have the same summary.
 groups:
   # A failed scrape or a backup can end an alert, which then fires anew.
   - name: lxc_autoscale_api
