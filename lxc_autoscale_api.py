@@ -2538,7 +2538,13 @@ QUOTE = any_of(
 # Its name ends in ":", " =" or "=". A bare "=" counts only before a value: base64 ends in "=" too.
 SEPARATOR = any_of(" *: ?", " += ?", r"""=(?=["']?[\w$/])""")
 QUOTED_NAME = rf'[ "-]*(?:export )?\w[\w.-]*(?:{SEPARATOR})'
-QUOTED_LINE = re.compile(rf"({QUOTE})({QUOTED_NAME})?.*")
+# Proxmox also quotes a guest's version file, which may be a link to any secret of the host.
+GUEST_QUOTE = any_of(
+    "unable to parse (?:version info|centos version)|unrecognized gentoo version:",
+    "unsupported (?:centos release|Devuan version)",
+    "produced output:",  # LXC logs a hook's output in pieces, which can split the phrases above
+)
+QUOTED_LINE = re.compile(rf"((?:{QUOTE})(?:{QUOTED_NAME})?|(?:{GUEST_QUOTE}) ?).*")
 
 
 class Command(NamedTuple):
@@ -2622,7 +2628,7 @@ class Step:
         self.command = command
         self.argv = argv
         self.exit = exit  # negative for a signal, None if it is unknown
-        stdout, stderr = (QUOTED_LINE.sub(r"\1\2[hidden]", text) for text in (stdout, stderr))
+        stdout, stderr = (QUOTED_LINE.sub(r"\1[hidden]", text) for text in (stdout, stderr))
         self.printed = "\n".join(filter(None, [stdout.strip(), stderr.strip()]))[-MAX_DETAILS:]
         self.out = significant_lines(stdout)
         self.err = significant_lines(stderr)

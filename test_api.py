@@ -6390,13 +6390,13 @@ QUOTED_PASSWORD = f"{PROXMOX_QUOTE}DB_PASSWORD=hunter2\n"
 HIDDEN_PASSWORD = f"{PROXMOX_QUOTE}DB_PASSWORD=[hidden]"
 
 
-def assert_password_is_hidden(api):
+def assert_password_is_hidden(api, hidden=HIDDEN_PASSWORD):
     """Check the operation, its record and the logs, once the daemon has written everything."""
     shown = json.dumps(operations(api))
     assert api.stop() == 0
     (record,) = api.host.records.iterdir()
     for text in shown, record.read_text(), api.log():
-        assert HIDDEN_PASSWORD in text
+        assert hidden in text
         assert "hunter2" not in text
     assert "hunter2" not in api.log("error_log") + api.log("stderr")
 
@@ -6432,6 +6432,38 @@ def test_an_error_hides_the_value_of_a_quoted_line_and_keeps_its_outcome(cluster
     details = f"{HIDDEN_PASSWORD}\n{HIDDEN_PASSWORD}\n{OFFLINE}"
     assert_error(change(cluster, "snapshot"), 503, "nothing_done", error=OFFLINE, details=details)
     assert_password_is_hidden(cluster)
+
+
+@table(
+    "quote, line",
+    {
+        "Debian": ("unable to parse version info", "'hunter2'"),
+        "Devuan": ("unsupported Devuan version", "'hunter2'"),
+        "CentOS": ("unable to parse centos version", "'hunter2'"),
+        "CentOS with an older pct": ("unsupported centos release", "'hunter2'"),
+        "Gentoo": ("unrecognized gentoo version:", "hunter2"),
+        "like a name with a colon": ("unrecognized gentoo version:", "hunter2:a"),
+        "like a name with =": ("unrecognized gentoo version:", "hunter2=a"),
+    },
+)
+def test_a_failed_clone_hides_the_line_of_a_guests_version_file(api, quote, line):
+    api.host.add(104)
+    api.host.inject("clone", 104, stderr=f"clone failed: {quote} {line}\n")
+    response = change(api, "clone")
+    error = f"clone failed: {quote} [hidden]"
+    assert_error(response, 500, "incomplete", error=error, details=Mentions(error))
+    assert_password_is_hidden(api, error)
+
+
+def test_a_debug_start_hides_a_version_line_whose_phrase_lxc_has_split(api):
+    piece = "DEBUG utils - run_buffer:560 - Script exec 104 lxc pre-start produced output: "
+    error = "startup for container '104' failed"
+    stdout = f"{piece}unable to parse vers\n{piece}ion info 'hunter2'\n"
+    api.host.add(104, debug=1)
+    api.host.inject("start", 104, stdout=stdout, stderr=f"{error}\n")
+    details = Mentions(f"{piece}[hidden]\n{piece}[hidden]\n{error}")
+    assert_error(change(api, "start"), 500, "incomplete", error=error, details=details)
+    assert_password_is_hidden(api, f"{piece}[hidden]")
 
 
 def test_values_are_hidden_in_linear_time(api):
@@ -13200,7 +13232,7 @@ LXC_NO_VALUE = "parse_line: 3099 Invalid argument - Invalid configuration line: 
         "item of a list": (PROXMOX_QUOTE, '  - "DB_PASSWORD=', 'hunter2"'),
         "misspelled raw line": (PROXMOX_QUOTE, "lxc.enviroment: ", "DB_PASSWORD=hunter2"),
         "longer than details": (PROXMOX_QUOTE, "KEY=", "x" * 5000),
-        "in a hook's output": (f"produced output: {PROXMOX_QUOTE}", "KEY=", "hunter2"),
+        "in a hook's output": ("produced output: ", "", f"{PROXMOX_QUOTE}KEY=hunter2"),
         "only a password": (PROXMOX_QUOTE, "", "hunter2"),
         "base64": (PROXMOX_QUOTE, "", BASE64_KEY),
         "base64 with more padding": (PROXMOX_QUOTE, "", "aHVudGVyMg=="),
@@ -13225,6 +13257,8 @@ def test_a_quoted_line_keeps_only_its_name(quote, name, value):
 @table(
     "line",
     {
+        "a version that Proxmox has parsed": "unsupported debian version '13.1'",
+        "a parsed version of CentOS": "unsupported centos version '11'",
         "LXC's quote of another line": f'{LXC_QUOTE}lxc.idmap = u 0 100000"',
         "another node's file": f"/etc/pve/nodes/pve2/lxc/104.conf:{ENV}: DB_PASSWORD=hunter2",
     },
