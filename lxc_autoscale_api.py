@@ -97,6 +97,8 @@ MAX_BODY = 65536  # bytes of a body
 MAX_CONFIG = 1 << 20  # bytes of the configuration file
 MAX_TABLE = 1 << 20  # bytes of a table in /proc/PID/net; reading one takes quadratic time
 MAX_DETAILS = 4000  # characters of a command's output in a response, and of warnings in the log
+MAX_WARNING = 1000  # characters of a command's warning
+KEPT_WARNINGS = 20  # at each end of a command's warnings
 MAX_CLIENTS = 5000  # clients that the rate limiter counts one by one
 MAX_OPERATIONS = 1000  # in each history, and that may wait without a client
 MAX_QUEUE = 100  # operations that may run or wait for one container
@@ -876,9 +878,9 @@ def verify_copy(
     cause = "the kernel has logged a failed write"
     if is_on_new_mount:
         doubt = "A storage may have been full or offline, or this may be another container's line."
-        raise may_be_corrupt(clone_id, cause, targets, f"{step.printed}\n{line}\n{doubt}")
+        raise may_be_corrupt(clone_id, cause, targets, f"{step.printed}\n{redact(line)}\n{doubt}")
     if line:
-        change.warn(f"{unchecked}: {cause}, which may be another container's: {line}")
+        change.warn(f"{unchecked}: {cause}, which may be another container's: {redact(line)}")
     if not old_log or old_log[-1] not in new_log:
         change.warn(f"{unchecked} for failed writes: dmesg did not show the log of the whole copy")
     for storage in targets:
@@ -1535,7 +1537,10 @@ class Change:
         if step.error is not None:
             raise explain(step)
         # Everything that a successful command prints on stderr is a warning.
-        self.warnings += [line for line in step.out if re.match(WARNING, line)] + step.err
+        lines = [line for line in step.out if re.match(WARNING, line)] + step.err
+        warnings = list(dict.fromkeys(lines))
+        del warnings[KEPT_WARNINGS:-KEPT_WARNINGS]  # a guest can add any number of them
+        self.warnings += [redact(line)[:MAX_WARNING] for line in warnings]
         return step
 
     def forget(self, *steps: Step) -> None:
@@ -2500,7 +2505,7 @@ HIDDEN_OVERFLOW = any_of(
     "error in setup task",  # the copy may be damaged
 )
 # If rsync's parent is killed, a clone prints only this, and exits 0 (run_fork in PVE::Tools).
-COPY_KILLED = r"malformed JSON string.*PVE/Tools\.pm"
+COPY_KILLED = r"malformed JSON string.{0,200}PVE/Tools\.pm"  # with .*, a guest could stall it
 
 # Lines that carry no information, also after the error.
 NOISE = any_of(r"trying to acquire (cfs )?lock", "OK$", r"Task finished with \d+ warning")
@@ -2629,7 +2634,8 @@ class Step:
         self.argv = argv
         self.exit = exit  # negative for a signal, None if it is unknown
         stdout, stderr = (QUOTED_LINE.sub(r"\1[hidden]", text) for text in (stdout, stderr))
-        self.printed = "\n".join(filter(None, [stdout.strip(), stderr.strip()]))[-MAX_DETAILS:]
+        output = "\n".join(filter(None, [stdout.strip(), stderr.strip()]))
+        self.printed = redact(output)[-MAX_DETAILS:]  # redact first: the cut may split a key
         self.out = significant_lines(stdout)
         self.err = significant_lines(stderr)
         self.last_line = self.err[-1] if self.err else ""  # of stderr
@@ -2726,7 +2732,7 @@ def explain(step: Step) -> ApiError:
         if "snapname" in parameters:  # pct does not say what its rule is
             message += f" (must be {PARAMETERS['snapshot_name'].description})"
         status = 409 if NO_HOTPLUG in message else 400  # the running container did not accept it
-        return ApiError(status, message, step.printed)
+        return ApiError(status, redact(message)[:MAX_DETAILS], step.printed)
     message = step.error or str(step)
     # A program that pct ran gives the reason after its name: "mount: can't read superblock …".
     if program := re.search(r"command '(?:\S*/)?([\w.-]+) .*exit code \d+", message):
@@ -2745,7 +2751,7 @@ def explain(step: Step) -> ApiError:
         message += "; set the parameter full to true, which copies the disks"
     if taken := re.search(ID_TAKEN, message):
         message = f"The id {taken[1]} was taken by another node at the same moment"
-    return ApiError(status, message, step.printed)
+    return ApiError(status, redact(message)[:MAX_DETAILS], step.printed)
 
 
 # Commands: `execute` is the only place that starts a process
@@ -2895,7 +2901,7 @@ def execute_over_ssh(node: Node, argv: list[str], timeout: int | None) -> Output
         login.callback(semaphore.release)
         output = execute([*ssh, f"root@{node.address}", "--", script], timeout, login.close)
     if output.exit == 255 and NO_LOGIN.search(output.stderr):
-        raise NotStarted(f"SSH login to node '{node.name}' failed", output.stderr.strip())
+        raise NotStarted(f"SSH login to node '{node.name}' failed", redact(output.stderr.strip()))
     if output.exit == 255:
         raise ResultUnknown(f"The SSH connection to node '{node.name}' was lost during a command")
     exit = 128 - output.exit if output.exit > 128 else output.exit  # a signal ended it there
@@ -3043,7 +3049,7 @@ def fetch_volumes(node: Node, storage: str, owner: int) -> set[VolumeID]:
     """Return a guest's volumes on a node. Without --vmid, a large storage takes many seconds."""
     step = run_to_read(node, "pvesm list", [storage, "--vmid", str(owner)])
     if step.exit:
-        raise ApiError(503, f"pvesm list failed on node '{node.name}': {step.last_line}")
+        raise ApiError(503, f"pvesm list failed on node '{node.name}': {redact(step.last_line)}")
     return {parse_volume(line.split()[0]) for line in step.out if line.startswith(f"{storage}:")}
 
 

@@ -3645,6 +3645,15 @@ def test_a_failed_write_without_a_new_mount_is_one_warning(api, during, quoted):
     assert_success(response, CLONED, warned([warning], STARTED_CLONE))
 
 
+@table("mounts", {"in a warning": [], "in details": [ext4_mounted("loop1")]})
+def test_the_kernels_line_shows_no_api_key(api, mounts):
+    api.host.add(104)
+    line = ext4_lost_data("loop1")
+    response = clone_and_meanwhile(api, lambda: api.host.log_in_kernel(*mounts, f"{line} {KEY}"))
+    assert f"{line} [API key]" in json.dumps(response.body)
+    assert KEY not in json.dumps(response.body)
+
+
 def test_a_neighbours_failed_write_does_not_hide_that_it_overwrote_the_log(api):
     api.host.add(104)
     line = ext4_lost_data("loop11")
@@ -3804,6 +3813,22 @@ def test_a_storage_plugins_malformed_json_is_no_killed_copy(api):
     stdout = KILLED_COPY.replace("Tools.pm", "Storage/RBDPlugin.pm")
     api.host.inject("clone", 104, works=True, exit_status=0, stdout=stdout)
     assert_success(change(api, "clone"), CLONED, STARTED_CLONE)
+
+
+def test_a_killed_copy_is_looked_for_in_linear_time(api):
+    """In quadratic time, these lines take so many minutes that the client gives up."""
+    api.host.add(104)
+    stdout = ("malformed JSON string" * 50_000 + "\n") * 15
+    api.host.inject("clone", 104, works=True, exit_status=0, stdout=stdout)
+    assert_success(change(api, "clone"), CLONED, STARTED_CLONE)
+
+
+def test_a_killed_copy_is_found_at_the_end_of_a_long_warning_that_is_left_out(api):
+    api.host.add(104)
+    others = [f"WARN: {number}\n" for number in range(100)]
+    stdout = "".join([*others[:50], "WARN: " + "x" * 5000 + KILLED_COPY, *others[50:]])
+    api.host.inject("clone", 104, works=True, exit_status=0, stdout=stdout)
+    assert change(api, "clone").body["error"] == Mentions("may be corrupt", "killed")
 
 
 def test_a_linked_clone_is_not_checked_even_on_a_full_pool(api):
@@ -5598,6 +5623,12 @@ def test_a_failed_listing_proves_nothing(start_with_far_borrower, node):
     assert_spared(api, change(api, "destroy", 106), "could not check", SHARED, node, "got timeout")
 
 
+def test_a_failed_listing_shows_no_api_key(start_with_far_borrower):
+    api = start_with_far_borrower()
+    api.host.inject("pvesm", "pve2", stderr=f"{KEY} is odd\n")
+    assert_spared(api, change(api, "destroy", 106), "[API key] is odd")
+
+
 @table(
     "mode, offline, cause",
     {"offline": ("auto", ["pve2"], "offline"), "unmanaged": ("off", [], "does not manage")},
@@ -6345,6 +6376,36 @@ def test_details_keep_only_the_end_of_a_long_output(api):
     assert_error(change(api, "set"), 409, "nothing_done", error=BACKUP_LOCK, details=stderr[-4000:])
 
 
+@table(
+    "before, name, status",
+    {
+        "a task's error": ("", "odd: ", 500),
+        "a refused parameter": ("400 Parameter verification failed.\n", "cores: ", 400),
+    },
+)
+def test_an_error_keeps_only_its_start_and_no_part_of_a_key(api, before, name, status):
+    text = name.ljust(4000 - len("[API key]"), "x")
+    api.host.add(104)
+    api.host.inject("set", 104, stderr=f"{before}{text}{KEY} and more\n")
+    error = f"{text}[API key]"
+    assert_error(change(api, "set"), status, "nothing_done", error=error, details=TEXT)
+
+
+def test_the_whole_error_decides_the_status_and_the_outcome(api):
+    api.host.add(104)
+    api.host.inject("set", 104, stderr="x" * 4000 + " got timeout, is locked\n")
+    assert_error(change(api, "set"), 409, "unknown", error="x" * 4000, details=TEXT)
+
+
+def test_details_keep_no_part_of_a_key(start):
+    api = start(authentication={"read_only_keys": [READ_KEY]})
+    end = f"\n{BACKUP_LOCK}".rjust(4000 - len("[API key]"), "x")
+    api.host.add(104)
+    api.host.inject("set", 104, stderr=f"an earlier line\n{READ_KEY}{end}\n")
+    details = f"[API key]{end}"
+    assert_error(change(api, "set"), 409, "nothing_done", error=BACKUP_LOCK, details=details)
+
+
 NESTING = "WARN: Systemd 257 detected. You may need nesting."
 LOCK_WAIT = "trying to acquire lock...\n OK\n"
 OLD_PLUGIN = "old plugin, an upgrade is recommended"
@@ -6379,6 +6440,31 @@ def test_which_output_of_a_successful_command_is_a_warning(api, command, stdout,
     api.host.add(104, running=command == "reboot")
     api.host.inject(command, 104, exit_status=0, works=True, stdout=stdout, stderr=stderr)
     assert_success(change(api, command), TEXT, {"warnings": warnings} if warnings else None)
+
+
+@pytest.mark.parametrize("count", [21, 40, 41, 52_000])
+def test_a_command_keeps_its_first_and_last_20_distinct_warnings(api, count):
+    lines = [f"WARN: {number}" for number in range(count)]
+    stdout = "".join(f"{line}\n" * 2 for line in lines[:-1])
+    api.host.add(104)
+    api.host.inject("start", 104, exit_status=0, works=True, stdout=stdout, stderr=lines[-1])
+    kept = lines if count <= 40 else lines[:20] + lines[-20:]
+    assert_success(change(api, "start"), TEXT, warned(kept))
+    assert operations(api)[0]["warnings"] == kept
+
+
+def test_a_warning_keeps_only_its_start_and_no_part_of_a_key(api):
+    text = "WARN: ".ljust(1000 - len("[API key]"), "x")
+    api.host.add(104)
+    api.host.inject("start", 104, exit_status=0, works=True, stdout=f"{text}{KEY} and more\n")
+    assert_success(change(api, "start"), TEXT, warned([f"{text}[API key]"]))
+
+
+def test_the_daemons_own_warnings_all_stay_whole(api):
+    paths = [f"/srv/{number}/{'x' * 1000}" for number in range(41)]
+    api.host.add(104, lines=[f"lxc.mount.entry: {path} srv none bind 0 0" for path in paths])
+    warnings = [Mentions(path) for path in paths]
+    assert_success(change(api, "clone"), CLONED, warned(warnings, STARTED_CLONE))
 
 
 PROXMOX_QUOTE = "vm 104 - unable to parse config: "
@@ -9270,6 +9356,12 @@ def test_a_failed_ssh_login_has_done_nothing(cluster, stderr):
     assert_error(response, 503, "nothing_done", error=Mentions("pve4"), details=Mentions(stderr))
 
 
+def test_a_failed_ssh_login_shows_no_api_key(cluster):
+    cluster.host.add(104, node="pve4")
+    cluster.host.inject("ssh", "pve4", stderr=f"ssh: {KEY} is odd\n")
+    assert_error(change(cluster, "set"), 503, "nothing_done", details="ssh: [API key] is odd")
+
+
 @pytest.mark.parametrize(
     "stderr",
     [
@@ -10088,9 +10180,9 @@ def test_the_main_log_has_the_warnings_of_a_successful_change(start):
 
 def test_only_the_end_of_long_warnings_is_logged_and_no_part_of_a_key(start):
     api = start()
-    api.host.add(104)
     filler = "x" * (module.MAX_DETAILS - len("[API key]"))
-    api.host.add_noise(f"an earlier warning\n{KEY}{filler}\n")
+    api.host.add(104, lines=[f"lxc.cgroup2.cpuset.cpus: {KEY}{filler}"])
+    api.host.add_noise("an earlier warning\n")
     assert change(api, "set").status == 200
     assert logged_warnings(api) == [("INFO", f"[API key]{filler}")]
 
