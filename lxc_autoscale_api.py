@@ -1649,13 +1649,12 @@ class Change:
             with suppress(ApiError):
                 if is_removed_clone and (pool := pools_to_show().get(vm_id)):
                     deletions.append(f"pveum pool modify {pool} --vms {vm_id} --delete 1")
-        failed = {step.command: step for step in self.steps if step.error is not None}
+        failed = dict.fromkeys(step.command for step in self.steps if step.error is not None)
         sentences = []
         if CLONE in failed and self.may_have_cloned():
             (clone_id,) = self.before.keys() - {self.vm_id}
-            may_be_full = re.search(HIDDEN_OVERFLOW, failed[CLONE].last_line)
-            cause = "The storage may be too full" if may_be_full else "The copy may be unfinished"
-            sentences.append(f"{cause}, and {stray_volumes(clone_id)}.")
+            hint = "If the cause is unclear, check that the storage has room for the whole copy."
+            sentences.append(f"The copy may be unfinished, and {stray_volumes(clone_id)}. {hint}")
         for command in failed:
             # Only a deletion works on volumes without leaving its lock.
             if locked or not now or command.name == DESTROY.name:
@@ -2499,11 +2498,6 @@ NO_PID = "unable to get PID for CT|pid fd$"
 NO_HOTPLUG = "unable to hotplug"  # not the word alone, which a refused name may contain
 # pct gave up waiting, or could not write its list of tasks. What it began may go on.
 GAVE_UP = any_of("(?<!- )got timeout", "command timed out", "monitor socket", "/pve/tasks/")
-# A clone that fills its storage can fail with these errors, which do not name that cause.
-HIDDEN_OVERFLOW = any_of(
-    r"command '(mkfs|mount|rsync)\b.*exit code (?!20$)",  # rsync exits 20 after a signal
-    "error in setup task",  # the copy may be damaged
-)
 # If rsync's parent is killed, a clone prints only this, and exits 0 (run_fork in PVE::Tools).
 COPY_KILLED = r"malformed JSON string.{0,200}PVE/Tools\.pm"  # with .*, a guest could stall it
 

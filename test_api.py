@@ -6763,6 +6763,7 @@ def test_a_rollback_on_a_full_thin_pool_is_tried(api):
 
 
 STRAY_VOLUME = Mentions("a volume with the id 105", "no container shows")
+CHECK_FOR_ROOM = Mentions("may be unfinished", "if the cause is unclear", "storage has room")
 MAY_STAY_LOCKED = Mentions("VM 104 may stay locked", "cannot start", "docs/troubleshooting.md")
 
 
@@ -6790,7 +6791,7 @@ def test_a_copy_that_fails_may_have_filled_its_storage(api):
     stderr = "clone failed: command 'mount /dev/loop16 /var/lib/lxc/105' failed: exit code 32\n"
     api.host.inject("clone", 104, stdout=reason + "\n", stderr=stderr)
     response = change(api, "clone", storage="nas")
-    assert_error(response, 500, "incomplete", error=reason, details=Mentions("may be too full"))
+    assert_error(response, 500, "incomplete", error=reason, details=CHECK_FOR_ROOM)
 
 
 @table(
@@ -6815,26 +6816,24 @@ def test_a_copy_that_is_cut_off_does_not_blame_its_storage(api, fault):
 
 
 @table(
-    "error, is_blamed",
+    "error",
     {
-        "mkfs": ("command 'mkfs.ext4 -O mmp /dev/pve/vm-105-disk-0' failed: exit code 1", True),
-        "rsync": ("command 'rsync -X '--bwlimit=0' /a/ /b' failed: exit code 23", True),
-        "a damaged copy": ("error in setup task PVE::LXC::Setup::post_clone_hook", True),
-        "another program": ("command 'umount -d /var/lib/lxc/105' failed: exit code 32", False),
-        "a new distribution": ("unsupported Ubuntu version '26.04'", False),
-        "no free address": ("can't find any free ip in zone dhcp1 for IPv4", False),
-        "no ZFS key": ("zfs error: cannot create 'a': encryption root's key is not loaded", False),
-        "the cause is named": ("mkdir /srv/images/105: No space left on device", False),
+        "mkfs": "command 'mkfs.ext4 -O mmp /dev/pve/vm-105-disk-0' failed: exit code 1",
+        "rsync": "command 'rsync -X '--bwlimit=0' /a/ /b' failed: exit code 23",
+        "a damaged copy": "error in setup task PVE::LXC::Setup::post_clone_hook",
+        "a damaged directory": "failed to create path: /var/lib/lxc/105/rootfs/srv: Bad message",
+        "the source's mount": "command 'mount /dev/pve/vm-104-disk-0 /a' failed: exit code 32",
+        "a new distribution": "unsupported Ubuntu version '26.04'",
+        "the cause is named": "mkdir /srv/images/105: No space left on device",
     },
 )
-def test_a_failed_copy_blames_its_storage_only_if_the_error_can_hide_that(api, error, is_blamed):
+def test_every_failed_copy_gets_the_same_advice(api, error):
     api.host.add(104)
     stdout = "Creating filesystem with 262144 4k blocks and 65536 inodes\n"
     api.host.inject("clone", 104, stdout=stdout, stderr=f"clone failed: {error}\n")
     body = change(api, "clone").body
     assert (body["outcome"], body["details"]) == ("incomplete", STRAY_VOLUME)
-    assert ("may be too full" in body["details"]) == is_blamed
-    assert ("may be unfinished" in body["details"]) != is_blamed
+    assert body["details"] == CHECK_FOR_ROOM
 
 
 @table("stays, is_advised", {"pct has removed it": (False, True), "it exists": (True, False)})
