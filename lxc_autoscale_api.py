@@ -2499,7 +2499,7 @@ NO_HOTPLUG = "unable to hotplug"  # not the word alone, which a refused name may
 # pct gave up waiting, or could not write its list of tasks. What it began may go on.
 GAVE_UP = any_of("(?<!- )got timeout", "command timed out", "monitor socket", "/pve/tasks/")
 # If rsync's parent is killed, a clone prints only this, and exits 0 (run_fork in PVE::Tools).
-COPY_KILLED = r"malformed JSON string.{0,200}PVE/Tools\.pm"  # with .*, a guest could stall it
+COPY_KILLED = r"malformed JSON string.{0,200}PVE/Tools\.pm"  # .* would take quadratic time
 
 # Lines that carry no information, also after the error.
 NOISE = any_of(r"trying to acquire (cfs )?lock", "OK$", r"Task finished with \d+ warning")
