@@ -1539,7 +1539,7 @@ class Change:
         # Everything that a successful command prints on stderr is a warning.
         lines = [line for line in step.out if re.match(WARNING, line)] + step.err
         warnings = list(dict.fromkeys(lines))
-        del warnings[KEPT_WARNINGS:-KEPT_WARNINGS]  # a guest can add any number of them
+        del warnings[KEPT_WARNINGS:-KEPT_WARNINGS]  # keep both ends: a guest can add any number
         self.warnings += [redact(line)[:MAX_WARNING] for line in warnings]
         return step
 
