@@ -738,7 +738,7 @@ def clone(
             raise may_be_corrupt(new_vm_id, "its copying process was killed", [], step.printed)
         if needs_check:  # deleting the snapshot first could free space, and hide an overflow
             verify_copy(change, new_vm_id, targets, old_log, step)
-    if "/etc not present in CT" in step.printed:
+    if step.says("/etc not present in CT"):
         reason = "either its source has none, or the copy is incomplete"
         raise ApiError(500, f"The clone {new_vm_id} has no /etc: {reason}", step.printed)
     warn_of_inherited_settings(change, new_vm_id, ip)
@@ -1317,7 +1317,7 @@ def wait_out_start(change: Change, vm_id: int) -> Container:
 def wait_until(change: Change, vm_id: int, runs: bool, step: Step, stop_timeout: int = 0) -> None:
     """Wait until a container is running or stopped: pct may exit 0 although it is not."""
     last_down[vm_id] = time.time()  # a reboot or a rollback stops it between two looks
-    if "Requesting HA" in step.printed or change.read(ha_state, vm_id):
+    if step.says("Requesting HA") or change.read(ha_state, vm_id):
         settle_through_ha(change, vm_id, runs, stop_timeout, is_requested=True)
         return
     for _ in attempts(STATE_SECONDS, POLL_SECONDS):

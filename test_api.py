@@ -3779,10 +3779,16 @@ def test_a_clone_is_incomplete_if_its_node_stays_away_after_the_copy(start):
     assert_error(response, 500, "incomplete", details=TEXT, data=STOPPED_CLONE)
 
 
-def test_a_clone_without_etc_is_an_error_that_blames_no_storage(api):
+with_and_without_long_stderr = table(
+    "stderr", {"no stderr": "", "stderr fills the details": "a plugin's warning\n" * 300}
+)
+
+
+@with_and_without_long_stderr
+def test_a_clone_without_etc_is_an_error_that_blames_no_storage(api, stderr):
     api.host.add(104)
     stdout = "WARNING: /etc not present in CT, is the rootfs mounted?\n"
-    api.host.inject("clone", 104, works=True, exit_status=0, stdout=stdout)
+    api.host.inject("clone", 104, works=True, exit_status=0, stdout=stdout, stderr=stderr)
     response = change(api, "clone")
     error = Mentions("/etc", "source")
     assert_error(response, 500, "incomplete", error=error, details=TEXT, data=STOPPED_CLONE)
@@ -7369,12 +7375,13 @@ def test_ha_gets_twice_the_timeout_for_a_shutdown(start, settings, outcome):
     assert_error(response, 500, outcome, error=Mentions("HA", "in time"), details=TEXT)
 
 
+@with_and_without_long_stderr
 @table("command, running", {"start": ("start", False), "stop": ("stop", True)})
-def test_a_request_that_pct_passes_to_ha_is_awaited(start, command, running):
+def test_a_request_that_pct_passes_to_ha_is_awaited(start, command, running, stderr):
     api = start(constants={"STATE_SECONDS": 0})
     api.host.add(104, running=running)
     stdout = f"Requesting HA {command} for CT 104\n"
-    api.host.inject(command, 104, exit_status=0, stdout=stdout)
+    api.host.inject(command, 104, exit_status=0, stdout=stdout, stderr=stderr)
     first = api.background(change, api, command)
     api.wait_for_log(f"ran pct {command} 104")
     second = api.background(change, api, command)
