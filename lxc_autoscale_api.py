@@ -1,10 +1,10 @@
 #!/usr/bin/env -S python3 -I
 """A REST API to scale, snapshot, clone and monitor the LXC containers of a Proxmox VE host.
 
-It runs as root, and changes containers only by running Proxmox's own commands: `pct`, and
-`ha-manager` for containers under Proxmox HA. In a cluster it runs them on the container's node, as
-root over SSH, like Proxmox's own tools. To read, it also runs `lvs`, `zfs get`, `df`, `dmesg`,
-`pvesm list` and `grep`.
+It runs as root, and changes containers only by running Proxmox's own commands: `pct`, `ha-manager`
+for containers under Proxmox HA, and `pveum pool modify` to put a clone into a resource pool. In a
+cluster it runs them on the container's node, as root over SSH, like Proxmox's own tools. To read,
+it also runs `lvs`, `zfs get`, `df`, `dmesg`, `pvesm list` and `grep`.
 
 To know all that it can do to your host, read as far as "From here on, nothing acts". Everything
 that starts a process, changes a container or writes a file other than a log is above that heading:
@@ -688,11 +688,6 @@ def clone(
     content type `images`). A later guest may have the same id, so read the notes of `/clone/delete`
     before you remove a volume.
 
-    When a clone fails after the copy, Proxmox can remove it but keep its id as an invisible member
-    of its resource pool. A container that you later create with that id belongs to the pool, whose
-    API keys can destroy it. To prevent that, run `pveum pool modify POOL --vms ID --delete 1` on
-    the node, as the error's `details` advises.
-
     An id from `containers.allowed` or `new_vm_id` has to satisfy `next-id` in datacenter.cfg only
     if that has `enforce=1`, which makes it binding for all containers and virtual machines. In that
     case, a `new_vm_id` that violates it gets 409.
@@ -712,7 +707,9 @@ def clone(
     interface.
     """
     source = change.ct
-    refuse_id_or_pool(new_vm_id, pool)
+    # Read this while the id has no guest. Later, it could be the pool of somebody's new container.
+    old_pool = require_pool(pool).by_id.get(new_vm_id) if pool else None
+    refuse_id(new_vm_id, pool)
     if ip and "net0" not in source.conf.networks:
         source.refuse_if_locked()  # a restore may not have written net0 yet
         raise ApiError(409, f"VM {vm_id} has no net0, so ip cannot be set")
@@ -725,22 +722,23 @@ def clone(
     refuse_if_ha_is_about_to_act(source)
     with snapshot_if_running(change) as snapshot:
         old_log = fetch_kernel_log(change.node) if needs_check else None
+        name = new_vm_name.replace("_", "-")  # pct allows no _
         step = change.pct(
-            CLONE,
-            new_vm_id,
-            hostname=new_vm_name.replace("_", "-"),  # pct allows no _
-            storage=storage,
-            full=full,
-            pool=pool,
-            snapname=snapshot,
+            CLONE, new_vm_id, hostname=name, storage=storage, full=full, snapname=snapshot
         )
-        if step.says(COPY_KILLED):
-            raise may_be_corrupt(new_vm_id, "its copying process was killed", [], step.printed)
-        if needs_check:  # deleting the snapshot first could free space, and hide an overflow
-            verify_copy(change, new_vm_id, targets, old_log, step)
-    if step.says("/etc not present in CT"):
-        reason = "either its source has none, or the copy is incomplete"
-        raise ApiError(500, f"The clone {new_vm_id} has no /etc: {reason}", step.printed)
+        try:
+            if step.says(COPY_KILLED):
+                raise may_be_corrupt(new_vm_id, "its copying process was killed", [], step.printed)
+            if needs_check:  # deleting the snapshot first could free space, and hide an overflow
+                verify_copy(change, new_vm_id, targets, old_log, step)
+            if step.says("/etc not present in CT"):
+                reason = "either its source has none, or the copy is incomplete"
+                raise ApiError(500, f"The clone {new_vm_id} has no /etc: {reason}", step.printed)
+        except ApiError:
+            with suppress(ApiError):  # its pool key has to delete it, and needs the first error
+                join_pool(change, new_vm_id, pool, old_pool)
+            raise
+        join_pool(change, new_vm_id, pool, old_pool)
     warn_of_inherited_settings(change, new_vm_id, ip)
     if ip:
         set_address(change, new_vm_id, ip, gateway)
@@ -753,6 +751,14 @@ def clone(
     return Cloned(vm_id=new_vm_id, started=started)
 
 
+def join_pool(change: Change, vm_id: int, pool: str | None, old_pool: str | None) -> None:
+    """pct clone --pool would leave a failed clone's id in the pool, for the next guest to join."""
+    if pool and pool != old_pool:
+        if old_pool:  # a failed clone has left the id there, and pveum allows only one pool
+            change.run(POOL_MODIFY, vm_id, [old_pool, "--vms", str(vm_id), "--delete", "1"])
+        change.run(POOL_MODIFY, vm_id, [pool, "--vms", str(vm_id)])
+
+
 def wait_for_guest_list(change: Change, vm_id: int, is_listed: bool) -> None:
     """Let the next request see a clone or a deletion: the kernel caches the list for a second."""
     change.set_busy(False)
@@ -762,12 +768,10 @@ def wait_for_guest_list(change: Change, vm_id: int, is_listed: bool) -> None:
                 return
 
 
-def refuse_id_or_pool(new_vm_id: int, pool: str | None) -> None:
-    """Refuse an id that is in use or would give the clone to other keys, and a missing pool."""
+def refuse_id(new_vm_id: int, pool: str | None) -> None:
+    """Refuse an id that is in use, or that would give the clone to another pool's keys."""
     if new_vm_id in guests():
         raise ApiError(409, f"The id {new_vm_id} is already in use")
-    if pool:
-        require_pool(pool)
     other_pools = {role.pool for role in config.roles.values()} - {"", pool}
     if other_pools and (owner := resource_pools().by_id.get(new_vm_id)) in other_pools:
         raise ApiError(409, f"The id {new_vm_id} is still in pool '{owner}', which has API keys")
@@ -793,7 +797,7 @@ def free_ids() -> tuple[Iterator[int], str]:
         if rules.allowed:
             ids = sorted(set(rules.allowed).intersection(ids))
             where += " that next-id in datacenter.cfg accepts"
-    # A clone that fails late stays in its pool, whose keys would reach the next one with that id.
+    # Proxmox can leave a failed clone's id in a pool, whose keys would reach the next guest.
     taken = {*guests(), *resource_pools().by_id, *rules.protected, *rules.clone_only}
     # A program that deletes its own clones by a fixed id would destroy another's with that id.
     spare = {
@@ -1644,11 +1648,6 @@ class Change:
             for name in ct.snapshots().keys() - self.before[vm_id].snapshots().keys():
                 if name.startswith(TEMPORARY_SNAPSHOT):
                     deletions.append(f"pct delsnapshot {vm_id} {name}")
-            # pct leaves a failed clone's id in its pool, which the next guest with that id joins.
-            is_removed_clone = vm_id != self.vm_id and not ct.text and not ct.moved_to
-            with suppress(ApiError):
-                if is_removed_clone and (pool := pools_to_show().get(vm_id)):
-                    deletions.append(f"pveum pool modify {pool} --vms {vm_id} --delete 1")
         failed = dict.fromkeys(step.command for step in self.steps if step.error is not None)
         sentences = []
         if CLONE in failed and self.may_have_cloned():
@@ -2434,10 +2433,7 @@ def any_of(*patterns: str) -> str:
 NEVER = "(?!)"  # matches no error
 ALWAYS = ""  # matches every error
 # Proxmox's checks before it touches anything (PVE::API2::LXC, PVE::AbstractConfig).
-NOT_FOUND = any_of(
-    r"^(Configuration file|snapshot) '[^']*' does not exist$",
-    r"^403 Permission check failed \(pool '[^']*' does not exist\)$",
-)
+NOT_FOUND = r"^(Configuration file|snapshot) '[^']*' does not exist$"
 INVALID = r"\(reserved name\)$|^parameter '\w+' not allowed for linked clones$"
 NO_QUORUM = r"^cluster not ready - no quorum\?$|^Unable to load access control list"
 CANNOT_ROLL_BACK = r"^can't rollback, |^you can't rollback|^unable to rollback to incomplete"
@@ -2616,6 +2612,7 @@ REBOOT = Command("pct reboot", any_of(EARLY_CHECK, NO_WORKER))
 HA_MANAGER = Command(
     "ha-manager", any_of(NO_QUORUM, "in error state", "not HA managed"), acts_later=True
 )
+POOL_MODIFY = Command("pveum pool modify")
 
 
 class Step:

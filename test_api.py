@@ -4912,6 +4912,7 @@ def test_the_limits_for_scaling_are_the_lower_of_configuration_and_node(start):
 
 WEB_KEY, DB_KEY = "web-key-0123456789abcdef", "db-key-0123456789abcdef"
 POOL_KEYS = {"web": [WEB_KEY, OTHER_KEY], "db": [DB_KEY]}
+JOIN_WEB = "pveum pool modify web --vms 105"
 READS_OF_A_CONTAINER = [
     path
     for path, route in module.ENDPOINTS.items()
@@ -4995,7 +4996,7 @@ def test_the_clones_of_a_pool_key_join_its_pool_and_no_other(pools):
         assert change(pools, "set", 105, key=OTHER_KEY, headers=ASYNC).status == 202
         assert change(pools, "set", 105, key=DB_KEY, headers=ASYNC).status in (403, 404)
     wait_for_states(pools, ["done", "done"], 105)
-    commands = ["pct clone 109 105 --hostname web --pool web", "pct set 105 --cores 1"]
+    commands = ["pct clone 109 105 --hostname web", JOIN_WEB, "pct set 105 --cores 1"]
     assert (pools.host.changes(), listed(pools, key=WEB_KEY)) == (commands, [104, 105])
 
 
@@ -5126,11 +5127,79 @@ def test_any_key_can_put_a_clone_into_a_pool(pools):
     assert shown == ["web", "web/blue", "db", None, "web/blue", None]
 
 
-def test_a_pool_that_only_pct_finds_missing_is_not_found(api):
-    api.host.add(104, running=True)
-    write_file(api.host.pve / "user.cfg", "pool:gone::::\n")
-    response = change(api, "clone", pool="gone")
-    assert_error(response, 404, "nothing_done", details=Mentions("pool 'gone'"))
+@on_both_nodes
+@table(
+    "old_pool, commands",
+    {
+        "in no pool": (None, [JOIN_WEB]),
+        "left in that pool": ("web", []),
+        "left in another pool": ("db", ["pveum pool modify db --vms 105 --delete 1", JOIN_WEB]),
+    },
+)
+def test_a_clone_joins_its_pool_between_the_copy_and_the_start(cluster, node, old_pool, commands):
+    host = cluster.host
+    host.add(104, node=node)
+    host.add_to_pool("web")
+    host.add_to_pool(old_pool, 105)
+    assert_success(change(cluster, "clone", pool="web"), CLONED, STARTED_CLONE)
+    assert host.changes(node) == ["pct clone 104 105 --hostname web", *commands, "pct start 105"]
+    assert listed(cluster, "pool=web") == [105]
+
+
+def test_the_next_guest_with_a_failed_clones_id_is_in_no_pool(pools):
+    pools.host.inject("clone-setup", 104, stderr="clone failed: unsupported Fedora release '99'\n")
+    assert_error(change(pools, "clone", key=WEB_KEY), 500, "incomplete", details=TEXT)
+    pools.host.add(105)
+    assert_error(change(pools, "destroy", 105, key=WEB_KEY), 403, "nothing_done")
+    assert pools.host.changes() == ["pct clone 104 105 --hostname web"]
+
+
+def test_a_clone_stays_stopped_if_its_pool_is_deleted_during_the_copy(pools):
+    response = clone_and_meanwhile(pools, (pools.host.directory / "state/pools").unlink, pool="web")
+    error = "update pools failed: pool 'web' does not exist"
+    details = Mentions(f"{JOIN_WEB}: exit status 255")
+    assert_error(response, 500, "incomplete", error=error, details=details, data=STOPPED_CLONE)
+    assert not pools.host.is_running(105)
+
+
+@table("old_pool", {"in no pool": None, "left in another pool": "web/blue"})
+def test_a_clone_leaves_no_pool_that_its_id_has_joined_since_the_copy_began(pools, old_pool):
+    def move_to_db():
+        pools.host.remove_from_pool(105)
+        pools.host.add_to_pool("db", 105)
+
+    pools.host.add_to_pool(old_pool, 105)
+    response = clone_and_meanwhile(pools, move_to_db, pool="web")
+    status, error = (500, "is not a pool member") if old_pool else (409, "belongs already to")
+    fields = {"error": Mentions(error), "details": TEXT, "data": STOPPED_CLONE}
+    assert_error(response, status, "incomplete", **fields)
+    assert listed(pools, "pool=db") == [105, 106]
+
+
+@table("joins", {"it joins": True, "joining fails too": False})
+@table(
+    "stdout, data_percent, error",
+    {
+        "a killed copy": (KILLED_COPY, 50, "may be corrupt"),
+        "a full storage": ("", 100, "may be corrupt"),
+        "no /etc": ("WARNING: /etc not present in CT, is the rootfs mounted?\n", 50, "has no /etc"),
+    },
+)
+def test_a_bad_copy_is_found_first_and_still_joins(pools, joins, stdout, data_percent, error):
+    host = pools.host
+    host.inject("clone", 104, works=True, exit_status=0, stdout=stdout)
+    if not joins:
+        host.inject("pveum", 105, stderr="cfs-lock 'file-user_cfg' error: no quorum!\n")
+    with host.hold("pveum", 105):
+        with host.hold("clone", 104):
+            request = pools.background(change, pools, "clone", key=WEB_KEY)
+            host.wait_until_held("clone", 104)
+            host.fill_pool("pve/data", data_percent)
+        host.wait_until_held("pveum", 105)
+        host.fill_pool("pve/data", 50)  # a check after pveum would find nothing
+    fields = {"error": Mentions(error), "details": Mentions(JOIN_WEB), "data": STOPPED_CLONE}
+    assert_error(request.result(), 500, "incomplete", **fields)
+    assert change(pools, "destroy", 105, key=WEB_KEY).status == (200 if joins else 403)
 
 
 def test_a_clone_gets_no_id_that_a_pool_still_lists(pools):
@@ -6840,16 +6909,6 @@ def test_every_failed_copy_gets_the_same_advice(api, error):
     body = change(api, "clone").body
     assert (body["outcome"], body["details"]) == ("incomplete", STRAY_VOLUME)
     assert body["details"] == CHECK_FOR_ROOM
-
-
-@table("stays, is_advised", {"pct has removed it": (False, True), "it exists": (True, False)})
-def test_a_failed_clone_that_its_pool_still_lists_comes_with_advice(api, stays, is_advised):
-    api.host.add(104)
-    api.host.add_to_pool("web", 104)
-    stderr = "clone failed: symlink encountered at: /var/lib/lxc/105/rootfs/sbin/halt\n"
-    api.host.inject("clone" if stays else "clone-setup", 104, works=True, stderr=stderr)
-    details = change(api, "clone", pool="web").body["details"]
-    assert ("pveum pool modify web --vms 105 --delete 1" in details) == is_advised
 
 
 def test_nobody_is_advised_to_remove_a_lock_that_was_there_before(api):
@@ -9853,17 +9912,6 @@ def test_a_source_that_has_left_is_not_said_to_have_stopped(confined):
     confined.host.inject("delsnapshot", 104, exit_status=0)
     response = change_while_it_leaves(confined, "clone", "delsnapshot")
     assert_success(response, CLONED, warned([UNMANAGED], STARTED_CLONE))
-
-
-def test_nobody_is_advised_to_remove_a_clone_that_has_left_from_its_pool(confined):
-    confined.host.add(104)
-    confined.host.add_to_pool("web", 104)
-    confined.host.inject("start", 105, stderr=NO_CONFIG.replace("104", "105"))
-    response = change_while_it_leaves(confined, "clone", "start", 105, pool="web")
-    details = Mentions("VM 105 has moved to node 'pve2'")
-    error = Mentions("VM 105", "pve2")
-    assert_error(response, 500, "incomplete", error=error, details=details)
-    assert "pveum" not in response.body["details"]
 
 
 def test_a_stop_succeeds_if_somebody_else_deletes_its_container(confined):
@@ -13185,7 +13233,6 @@ NEAR_MISSES = {
     "STOP": [
         ("Configuration file 'a' does not exist", "stop failed: Configuration file 'a' is empty"),
         ("snapshot 'a' does not exist", "lvremove: snapshot 'a' does not exist"),
-        ("403 Permission check failed (pool 'a' does not exist)", "pool 'a' does not exist"),
         ("snapshot name 'current' (reserved name)", "(reserved name) was renamed"),
         ("parameter 'a' not allowed for linked clones", "volume not allowed for linked clones"),
         (NO_QUORUM, f"cannot write: {NO_QUORUM}"),

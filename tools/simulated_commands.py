@@ -1,4 +1,4 @@
-"""The commands of a simulated Proxmox VE host: pct, ha-manager, pvesm, LVM, zfs, df, dmesg and ssh.
+"""The commands of a simulated Proxmox VE host, such as pct, ha-manager, pveum, lvs and ssh.
 
 Each command is a script in the host's `bin` directory. All state is in files below the host's
 directory, which `simulated_host.Host` creates and describes.
@@ -507,9 +507,6 @@ def pct_rollback(options, vm_id, name):
 
 
 def pct_clone(options, vm_id, new_id):
-    pool = options.get("pool")
-    if pool and pool not in read_record(f"{ROOT}/state/pools"):
-        raise CommandError(f"403 Permission check failed (pool '{pool}' does not exist)")
     source = Container(vm_id, 255)
     source.check_lock()
     source.save()  # it locks the source before its checks, which sorts the file
@@ -542,10 +539,8 @@ def pct_clone(options, vm_id, new_id):
         write_file(f"{ROOT}/pve/firewall/{new_id}.fw", firewall)
     source.run_task("clone", lock="disk")
     source.save()
-    if pool:
-        update_pool(ROOT, pool, added=[new_id])
     print(f"creating a clone of container {vm_id} with ID {new_id}")
-    if fault := injected_fault("clone-setup", vm_id):  # the id stays in its resource pool
+    if fault := injected_fault("clone-setup", vm_id):
         os.unlink(path)
         write_vmlist(ROOT)
         raise CommandError(fault["stderr"].strip())
@@ -648,7 +643,7 @@ PCT_OPTIONS = {
     "set": ["cores", "memory", "swap", "net0", "lock", "protection"],
     "snapshot": ["description"],
     "rollback": ["start"],
-    "clone": ["hostname", "storage", "full", "pool", "snapname"],
+    "clone": ["hostname", "storage", "full", "snapname"],
     "destroy": ["force"],
     "shutdown": ["timeout", "forceStop"],
     "reboot": ["timeout"],
@@ -708,7 +703,36 @@ def end_with(fault):
     return fault["exit_status"]
 
 
-# pvesm, lvcreate, zfs, df and dmesg
+# pveum, pvesm, lvcreate, zfs, df and dmesg
+
+
+def pveum(arguments):
+    """Add an id to a resource pool, or remove it. The id need not have a guest."""
+    log_call()
+    positional, options = parse_arguments(arguments)
+    if positional[:-1] != ["pool", "modify"] or options.keys() - {"delete"} != {"vms"}:
+        raise CommandError(f"not simulated: pveum {' '.join(arguments)}")
+    name, vm_id = positional[-1], options["vms"]
+    wait_while_held("pveum", vm_id)
+    if fault := injected_fault("pveum", vm_id):
+        return end_with(fault)
+    pools = read_record(f"{ROOT}/state/pools")
+    owner = next((pool for pool, ids in pools.items() if vm_id in ids), None)
+    failed = "update pools failed:"
+    if name not in pools:
+        raise CommandError(f"{failed} pool '{name}' does not exist")
+    if options.get("delete") == "1":
+        if owner != name:
+            raise CommandError(f"{failed} VM {vm_id} is not a pool member")
+        update_pool(ROOT, None, removed=vm_id)
+    elif owner == name:
+        raise CommandError(f"{failed} VM {vm_id} is already a pool member")
+    elif owner:
+        reason = f"belongs already to pool '{owner}' and 'allow-move' is not set"
+        raise CommandError(f"{failed} VM {vm_id} {reason}")
+    else:
+        update_pool(ROOT, name, added=[vm_id])
+    return 0
 
 
 def pvesm(arguments):
@@ -851,6 +875,7 @@ def ssh(arguments):
 COMMANDS = {
     "pct": pct,
     "ha-manager": ha_manager,
+    "pveum": pveum,
     "pvesm": pvesm,
     "lvs": lvs,
     "lvcreate": lvcreate,

@@ -459,7 +459,7 @@ class Host:
         return [
             shlex.join(call.argv)
             for call in self.calls()
-            if call.argv[0] in ("pct", "ha-manager")
+            if call.argv[0] in ("pct", "ha-manager", "pveum")
             and call.argv[1] != "list"
             and node in (None, call.node)
         ]
@@ -478,8 +478,9 @@ class Host:
     ):
         """Make a command print this output and exit with this status, until `clear_fault`.
 
-        `command` and `target` are a pct command and a container id, "ssh" or "pvesm" with a node,
-        or "list", "lvs", "lvcreate" or "dmesg" with "all". A negative exit status is a signal.
+        `command` and `target` are a pct command or "pveum" with a container id, "ssh" or "pvesm"
+        with a node, or "list", "lvs", "lvcreate" or "dmesg" with "all".
+        A negative exit status is a signal.
         The command does its normal work first only if `works` is true. `lock` and `running` are the
         state in which it leaves the container.
         With ("ha-start", id), HA fails to start a container and gives up.
