@@ -278,11 +278,11 @@ class Endpoint:
     scales: Resource | None = None  # for /metrics; scaling gets the short timeout
     is_heavy: bool = False  # heavy changes share three quarters of proxmox.max_commands
     needs_quorum: bool = True
-    # What a change does to `vm_id`. The guards of shared volumes, ids and addresses rely on it.
+    # What a change does to `vm_id`. The guards of shared volumes and ids rely on it.
     # Of several effects, declare the most harmful one, which comes first in this list. "clones" is
     # last because it lifts the guard of containers.clone_only, so it must leave `vm_id` unchanged.
-    # "rolls_back" needs the required parameter `snapshot_name`, and "starts" includes a reboot.
-    effect: Literal["destroys", "rolls_back", "starts", "clones"] | None = None
+    # "rolls_back" needs the required parameter `snapshot_name`.
+    effect: Literal["destroys", "rolls_back", "clones"] | None = None
 
     def __call__(self, function: Function) -> Function:
         self.call: Callable[..., Any] = function
@@ -651,23 +651,18 @@ def clone(
 ) -> Cloned:
     """Clone a running or stopped container, and start the clone.
 
-    Without `start`, it is started unless its static address is in use. `ip` and `gateway` change
-    only net0: a static `ip` without `gateway` keeps the source's gateway, and the source's static
-    address of the other IP version is removed, with a warning. `full` copies a template's disks
-    instead of linking them. If a failed clone may remain, the error has its id in `data.vm_id`,
-    and `details` names any static address that it still has from its source.
+    Without `start`, a clone with a conflict stays stopped. If it stays stopped, also with
+    `start: false`, a clone with a conflict loses `onboot`. A static address is a conflict if a node
+    has it, if another container has it (even a stopped one, but not a template), or if any
+    container uses it as a gateway. Unless the source is a template, these are conflicts too: an
+    address that may be set inside the guest, a raw mount of the host without `ro` or `create=file`,
+    and a physical network card. Two simultaneous clones with one address may both stay stopped.
 
-    An address is in use if its owner is running or only briefly down. An owner counts as briefly
-    down while it is locked for a backup, migration or rollback, while HA wants it started, and
-    while this daemon has an unfinished start, reboot or rollback for it. It counts as running if
-    its node cannot be reached or is hidden by `proxmox.cluster: off`. The source's addresses are
-    also in use if it ran when this clone began. Apart from that, the daemon does not notice
-    somebody else's reboot, or a start at boot that is yet to come.
-
-    The address of the clone's gateway is also in use. As an exception, a clone may be its own
-    gateway if its source is too, provided that the source does not use that address as a gateway.
-    The address of another gateway of the source, or of a node in `/resource/cluster/status`, only
-    causes a warning. These rules for gateways and nodes skip an address that the source has too.
+    `ip` and `gateway` change only net0: a static `ip` without `gateway` keeps the source's gateway,
+    and the source's static address of the other IP version is removed, with a warning. `full`
+    copies a template's disks instead of linking them. If a failed clone may remain, the error has
+    its id in `data.vm_id`, and `details` names any static address that it still has from its
+    source.
 
     While HA is about to start, stop or move the source, a clone gets 409, because its lock would
     drive the source into the HA state `error`. A source in `freeze` or `error` can be cloned. A
@@ -694,9 +689,9 @@ def clone(
 
     Addresses in raw `lxc.net` lines count as static, and `ip` does not replace them. Nor does it
     reliably replace an address that is set inside the guest, where a `.pve-ignore` file can also
-    keep Proxmox from writing the new one. The daemon warns of such an address for
+    keep Proxmox from writing the new one. The daemon suspects such an address with
     `ostype: unmanaged` (usual for OpenWrt), unless all interfaces have `host-managed=1`, with which
-    Proxmox sets their addresses. It also warns if net0 has `ip=manual`, or is blank (neither `ip`
+    Proxmox sets their addresses. It also does so if net0 has `ip=manual`, or is blank (neither `ip`
     nor `ip6`). A template's blank net0 causes no warning if you send `ip`.
 
     After `pct mount ID`, a clone's copy of its source's Tailscale keys is usually in
@@ -739,15 +734,24 @@ def clone(
                 join_pool(change, new_vm_id, pool, old_pool)
             raise
         join_pool(change, new_vm_id, pool, old_pool)
-    warn_of_inherited_settings(change, new_vm_id, ip)
+    inherits_conflict = warn_of_inherited_settings(change, new_vm_id, ip)
     if ip:
         set_address(change, new_vm_id, ip, gateway)
-    if start is False:
-        warn_of_shared_address(change, new_vm_id)
-        started = False
-    else:
-        started = start_clone(change, new_vm_id, force=bool(start))
-    wait_for_guest_list(change, new_vm_id, is_listed=True)
+    wait_for_guest_list(new_vm_id, is_listed=True)  # so that a simultaneous clone sees this one
+    ct = change.fetch_now(new_vm_id)
+    shared = change.read(shared_addresses, ct)
+    change.warnings += shared
+    has_conflict = inherits_conflict or bool(shared)
+    started = not has_conflict if start is None else start
+    if started:
+        set_power(change, START, new_vm_id)
+    elif has_conflict:
+        change.warn(f"VM {new_vm_id} was not started; resolve each conflict before you start it")
+        if ct.conf.flag("onboot"):
+            change.pct(SET, vm_id=new_vm_id, onboot=False)
+            change.warn(
+                f"VM {new_vm_id} has lost onboot, so that it stays stopped at the next boot"
+            )
     return Cloned(vm_id=new_vm_id, started=started)
 
 
@@ -759,9 +763,8 @@ def join_pool(change: Change, vm_id: int, pool: str | None, old_pool: str | None
         change.run(POOL_MODIFY, vm_id, [pool, "--vms", str(vm_id)])
 
 
-def wait_for_guest_list(change: Change, vm_id: int, is_listed: bool) -> None:
+def wait_for_guest_list(vm_id: int, is_listed: bool) -> None:
     """Let the next request see a clone or a deletion: the kernel caches the list for a second."""
-    change.set_busy(False)
     with suppress(ApiError):  # the change has succeeded, even if the list does not follow
         for _ in attempts(GUEST_LIST_SECONDS, 0.05):
             if (vm_id in guests()) == is_listed:
@@ -968,8 +971,9 @@ def warn_if_source_has_stopped(change: Change) -> None:
         change.warn(f"Could not check whether the source VM {vm_id} still runs: {error.message}")
 
 
-def warn_of_inherited_settings(change: Change, clone_id: int, ip: str) -> None:
-    conf = change.ct.conf
+def warn_of_inherited_settings(change: Change, clone_id: int, ip: str) -> bool:
+    """Return whether one of these settings is a conflict with the source."""
+    conf, has_conflict = change.ct.conf, False
     if conf.flag("protection"):
         change.warn(f"VM {clone_id} is protected like its source, so it cannot be deleted")
     if reason := why_guest_may_set_address(conf, ip):
@@ -977,18 +981,23 @@ def warn_of_inherited_settings(change: Change, clone_id: int, ip: str) -> None:
         edit = f"edit its existing files between pct mount {clone_id} and pct unmount {clone_id}"
         way_out = f"in that case, make sure that the clone is stopped, and {edit}"
         change.warn(f"VM {clone_id} may have its source's address: {cause}; {way_out}")
+        has_conflict = True
     # pct refuses to clone a bind mount in mp0, mp1, …, but copies one in a raw line.
     for key, value in conf.raw_lines:
         source = re.match(r"/(?!(dev|proc|sys)[/\s])\S*", value)
         if key == "lxc.mount.entry" and source:
             change.warn(f"VM {clone_id} shares {source[0]} on the host with its source ({key})")
+            options = "".join(value.split()[3:4]).split(",")  # the fourth field, as in fstab
+            has_conflict |= "ro" not in options and "create=file" not in options
         if re.fullmatch(r"lxc\.net\.\d+\.type", key) and value == "phys":
             cause = f"VM {clone_id} has its source's physical network card ({key}: {value})"
             change.warn(f"{cause}; only one container at a time can run with that card")
+            has_conflict = True
     with suppress(ApiError):  # pct copies the firewall, too
         rules = read_pve(f"firewall/{clone_id}.fw", may_wait=False) if ip == "dhcp" else ""
         if re.search(r"(?im)^[ \t]*\[ipset +ipfilter-net0\]", rules):
             change.warn(f"VM {clone_id} has its source's ipfilter-net0, which blocks a new address")
+    return has_conflict and not conf.is_template  # a template never runs
 
 
 def why_guest_may_set_address(conf: Section, clone_ip: str) -> str | None:
@@ -1053,123 +1062,24 @@ def is_on_link(gateway: str, cidr: str) -> bool:
     return address.is_link_local or address in ipaddress.ip_network(cidr, strict=False)
 
 
-starting: dict[IPAddress, int] = {}  # static addresses of the clones that are being started
-
-
-def address_advice(ct: Container) -> str:
-    at_boot = "; it has onboot, so it starts at the next boot" if ct.conf.flag("onboot") else ""
-    return f"change the clone's address in Proxmox before you start it{at_boot}"
-
-
-def warn_of_shared_address(change: Change, vm_id: int) -> None:
-    """Check a clone that stays stopped. Unlike `start_clone`, this adds no claim to `starting`."""
-    try:
-        ct = change.fetch_now(vm_id)
-        if addresses := ct.static_addresses():
-            claims = {address: starting.get(address, vm_id) for address in addresses}
-            shared, _ = change.read(fetch_conflict, ct, claims, change.ct)
-            if shared:
-                change.warn(f"VM {vm_id} shares {shared}; {address_advice(ct)}")
-    except ApiError as error:
-        change.warn(f"Could not check whether VM {vm_id} shares an address: {error.message}")
-
-
-def start_clone(change: Change, vm_id: int, force: bool) -> bool:
-    """Start a clone and return True, unless one of its static addresses is in use."""
-    ct = change.fetch_now(vm_id)
-    # Claim the addresses first, so that two simultaneous clones cannot both find them unused.
-    claims = {address: starting.setdefault(address, vm_id) for address in ct.static_addresses()}
-    try:
-        shared, is_in_use = "", False
-        try:
-            if claims:
-                shared, is_in_use = change.read(fetch_conflict, ct, claims, change.ct)
-        except ApiError as error:
-            if not force:
-                raise
-            change.warn(f"Could not check whether VM {vm_id} shares an address: {error.message}")
-        if is_in_use and not force:
-            cause = f"VM {vm_id} was not started, because it shares {shared}"
-            change.warn(f"{cause}; {address_advice(ct)}")
-            return False
-        if shared:
-            change.warn(f"VM {vm_id} shares {shared}; give the clone an address of its own")
-        set_power(change, START, vm_id)
-        return True
-    finally:
-        for address, owner in claims.items():
-            if owner == vm_id:
-                del starting[address]
-
-
-def fetch_conflict(
-    own: Container, claims: dict[IPAddress, int], source: Container
-) -> tuple[str, bool]:
-    """Return which addresses a clone shares with whom, and whether one of them may be in use."""
-    shared = {address for address, other in claims.items() if other != own.vm_id}
-    active = {claims[address]: "starting" for address in shared}  # ids and states
-    owners = set(active)
-    for other in containers_on(cluster().nodes):
-        common = claims.keys() & other.static_addresses()
-        if not common or other.vm_id == own.vm_id or other.conf.is_template:
-            continue
-        shared |= common
-        owners.add(other.vm_id)
-        try:  # one active owner is enough, and each look may take an SSH login
-            if not active and (state := fetch_activity(other, source)):
-                active[other.vm_id] = state
-        except ApiError:
-            active[other.vm_id] = "unreachable, and may be running"
-    names = [f"VM {vm_id} ({state})" for vm_id, state in active.items()]
-    for vm_id in sorted(owners - active.keys()):
-        names.append(f"VM {vm_id}" if active else f"the stopped VM {vm_id}")
-    more = f" and {len(names) - 3} more" if len(names) > 3 else ""
-    hosts, takes_gateway = conflicting_hosts(own, source)
-    shared.update(*hosts.values())
-    parties = list(hosts)
-    if names:
-        parties.append(", ".join(names[:3]) + more)
-    text = f"{', '.join(sorted(map(str, shared)))} with {' and with '.join(parties)}"
-    return (text if shared else ""), bool(active) or takes_gateway
-
-
-def conflicting_hosts(own: Container, source: Container) -> tuple[dict[str, set[IPAddress]], bool]:
-    """Return the gateways and nodes whose addresses a clone has, and whether its gateway is one.
-
-    Only its own gateway prevents a start: a clone may be on an isolated bridge, or be the router.
-    """
-    new = own.static_addresses() - source.static_addresses()  # the source's are deliberate
-    gateways = new & own.gateways()
-    source_is_own_gateway = bool(source.gateways() & source.static_addresses())
-    if source_is_own_gateway:  # the clone may be its own gateway too, but not the source's
-        gateways &= source.gateways()
-    hosts = {"its gateway": gateways, "its source's gateway": (new & source.gateways()) - gateways}
+def shared_addresses(clone: Container) -> list[str]:
+    """Return a warning for each static address of a clone that is a conflict."""
+    addresses = clone.static_addresses()
+    if not addresses:
+        return []
+    users = []
     for node in show_cluster().data["nodes"]:
         with suppress(ValueError):  # the node's address is unknown
-            hosts[f"node '{node['name']}'"] = new & {parse_ip(node["address"] or "")}
-    return {name: addresses for name, addresses in hosts.items() if addresses}, bool(gateways)
-
-
-def fetch_activity(ct: Container, source: Container) -> str:
-    """Return why a container's addresses count as in use, or "" if it stays stopped."""
-    if ct.node.name not in [node.name for node in cluster().managed_nodes()]:
-        return "on a node that this daemon does not manage, and may be running"
-    # Read the queue before the container. Otherwise a reboot could end unnoticed between the two.
-    effects = {each.route.effect for each in operations.unfinished() if each.vm_id == ct.vm_id}
-    ha = ha_state(ct.vm_id)
-    now = fetch_container(ct.node, ct.vm_id)
-    lock = now.conf.lock or ct.conf.lock  # after a migration, its old node has no configuration
-    if now.runs:
-        return "running"
-    if lock in RESTARTING_LOCKS:
-        return f"down for a {lock} task, which may start it again"
-    if ha and ha.wanted == "started":
-        return "down, but Proxmox HA wants it started"
-    if "starts" in effects or "rolls_back" in effects:
-        return "down, but another change may start it"
-    if ct.vm_id == source.vm_id and source.runs:
-        return "down, but it ran when the clone began"
-    return ""
+            users.append((f"node '{node['name']}'", {parse_ip(node["address"] or "")}))
+    others = [ct for ct in containers_on(cluster().nodes) if ct.vm_id != clone.vm_id]
+    users += [(f"VM {ct.vm_id}", ct.static_addresses()) for ct in others if not ct.conf.is_template]
+    users += [(f"the gateway of VM {ct.vm_id}", ct.gateways()) for ct in (clone, *others)]
+    warnings = []
+    for address in sorted(addresses, key=str):
+        if names := [name for name, used in users if address in used]:
+            more = f" and {len(names) - 3} more" if len(names) > 3 else ""
+            warnings.append(f"VM {clone.vm_id} shares {address} with {', '.join(names[:3])}{more}")
+    return warnings
 
 
 @Endpoint("DELETE", "/clone/delete", "Deleted VM {vm_id}", is_heavy=True, effect="destroys")
@@ -1207,7 +1117,8 @@ def delete_clone(change: Change, vm_id: int) -> None:
         # pct's own message proposes its option --purge, which this API does not have.
         message = f"VM {vm_id} is managed by Proxmox HA; first run: ha-manager remove ct:{vm_id}"
         raise ApiError(409, message, error.details) from None
-    wait_for_guest_list(change, vm_id, is_listed=False)
+    change.set_busy(False)
+    wait_for_guest_list(vm_id, is_listed=False)
 
 
 def root_disk_refusals(ct: Container) -> str:
@@ -1225,7 +1136,7 @@ def root_disk_refusals(ct: Container) -> str:
     return any_of(*refusals)
 
 
-@Endpoint("POST", "/power/start", "Started VM {vm_id}", effect="starts")
+@Endpoint("POST", "/power/start", "Started VM {vm_id}")
 def start_container(change: Change, vm_id: int) -> None:
     """Start a container."""
     set_power(change, START, vm_id)
@@ -1246,7 +1157,7 @@ def shut_down_container(change: Change, vm_id: int, timeout: int = 60) -> None:
     set_power(change, SHUTDOWN, vm_id, timeout=timeout, forceStop=False)
 
 
-@Endpoint("POST", "/power/reboot", "Rebooted VM {vm_id}", effect="starts")
+@Endpoint("POST", "/power/reboot", "Rebooted VM {vm_id}")
 def reboot_container(change: Change, vm_id: int, timeout: int = 60) -> None:
     """Reboot a container, with a hard stop if it is still running after the timeout.
 

@@ -631,8 +631,6 @@ def effect_on_104(commands):
         return "destroys"
     if "rollback" in verbs:
         return "rolls_back"
-    if verbs & {"start", "reboot"}:
-        return "starts"
     return "clones" if verbs == {"clone"} else None
 
 
@@ -1817,6 +1815,13 @@ STATIC = {"running": True, "net0": static_net("192.0.2.21")}
 STATIC_IPV6 = {"running": True, "net0": "name=eth0,bridge=vmbr0,ip=dhcp,ip6=fd00::21/64,type=veth"}
 DHCP_NET = {"ip": "dhcp"}
 STATIC_NET = {"ip": "192.0.2.21/24", "gw": "192.0.2.1"}
+SHARES_21 = Mentions("VM 105 shares 192.0.2.21 with VM 104")
+NOT_STARTED = Mentions("not started", "conflict")
+
+
+def held_back(*warnings):
+    """Return the `data` of clone 105, which stays stopped with these warnings of a conflict."""
+    return warned([*warnings, NOT_STARTED], STOPPED_CLONE)
 
 
 @table(
@@ -1830,26 +1835,18 @@ STATIC_NET = {"ip": "192.0.2.21/24", "gw": "192.0.2.1"}
             STATIC, {"ip": "192.0.2.22/24"}, True, {**STATIC_NET, "ip": "192.0.2.22/24"}, None
         ),
         "switched to DHCP": (STATIC, {"ip": "dhcp"}, True, DHCP_NET, None),
-        "address in use and start true": (
-            STATIC, {"start": True}, True, STATIC_NET, Mentions("192.0.2.21", "VM 104 (running)")
-        ),
+        "address in use and start true": (STATIC, {"start": True}, True, STATIC_NET, SHARES_21),
         "address of a stopped source and start true": (
-            {**STATIC, "running": False}, {"start": True}, True, STATIC_NET,
-            Mentions("192.0.2.21", "stopped VM 104"),
+            {**STATIC, "running": False}, {"start": True}, True, STATIC_NET, SHARES_21
         ),
         "DHCP and start true": (RUNNING, {"start": True}, True, DHCP_NET, None),
         "address of a stopped source": (
-            {**STATIC, "running": False}, {}, True, STATIC_NET,
-            Mentions("192.0.2.21", "stopped VM 104"),
+            {**STATIC, "running": False}, {}, False, STATIC_NET, SHARES_21
         ),
         "address of a stopped source and start false": (
-            {**STATIC, "running": False}, {"start": False}, False, STATIC_NET,
-            Mentions("192.0.2.21", "stopped VM 104"),
+            {**STATIC, "running": False}, {"start": False}, False, STATIC_NET, SHARES_21
         ),
-        "address in use and start false": (
-            STATIC, {"start": False}, False, STATIC_NET,
-            Mentions("192.0.2.21", "VM 104 (running)", "in Proxmox before you start"),
-        ),
+        "address in use and start false": (STATIC, {"start": False}, False, STATIC_NET, SHARES_21),
         "new address and start false": (
             STATIC, {"start": False, "ip": "192.0.2.22/24"}, False,
             {**STATIC_NET, "ip": "192.0.2.22/24"}, None,
@@ -1891,7 +1888,7 @@ def test_a_clone_is_started_unless_its_address_is_in_use(
 
     data = {"vm_id": 105, "started": started}
     if warning:
-        data["warnings"] = [warning]
+        data["warnings"] = [warning] if started else [warning, NOT_STARTED]
     assert_success(response, "Cloned VM 104 to new VM 105 (test_clone)", data)
     assert api.host.is_running(105) == started
     assert api.host.snapshots(104) == [], "the temporary snapshot is removed"
@@ -1908,7 +1905,7 @@ def test_a_clone_is_started_unless_its_address_is_in_use(
     {
         "the same address": (
             "192.0.2.20/24",
-            {"started": False, "warnings": [Mentions(107, 105, "192.0.2.20")]},
+            {"started": False, "warnings": [Mentions(107, 105, "192.0.2.20"), NOT_STARTED]},
         ),
         "another address": ("192.0.2.21/24", {"started": True}),
     },
@@ -1924,84 +1921,44 @@ def test_the_address_of_a_clone_that_is_still_starting_is_in_use(api, address, d
     assert (api.host.is_running(105), api.host.is_running(107)) == (True, data["started"])
 
 
-def test_a_clone_that_stays_stopped_claims_no_address_and_sees_the_claims_of_others(api):
+def test_simultaneous_clones_with_one_address_do_not_both_run_while_the_guest_list_lags(start):
+    api = start(constants={"GUEST_LIST_SECONDS": 600})
     api.host.add_many([104, 106])
     address = {"ip": "192.0.2.20/24", "gateway": "192.0.2.1"}
-    assert change(api, "clone", new_vm_id=107, start=False, **address).status == 200
-    with api.host.hold("start", 105):
-        starting = api.background(change, api, "clone", **address)
-        api.host.wait_until_held("start", 105)
-        stopped = change(api, "clone", 106, new_vm_id=108, start=False, **address)
-    assert_success(starting.result(), CLONED, warned([Mentions("stopped VM 107")], STARTED_CLONE))
-    assert stopped.body["data"]["warnings"] == [Mentions("VM 105 (starting), VM 107")]
+    with api.host.stale_guest_list():
+        clones = [
+            api.background(change, api, "clone", vm_id, new_vm_id=vm_id + 1, **address)
+            for vm_id in (104, 106)
+        ]
+        wait_until(lambda: api.log().count("ran pct set") == 2)
+        assert not concurrent.futures.wait(clones, timeout=0.5).done
+    assert [each.result().body["data"]["started"] for each in clones] == [False, False]
 
 
-def add_template_and_owner(host, **owner):
-    """Add the template 104, and container 106 with the same static address."""
-    host.add(104, template=1, net0=STATIC["net0"])
-    host.add(106, net0=STATIC["net0"], snapshots=["old"], **owner)
-
-
-@table(
-    "owner, state",
-    {
-        "backup": ({"lock": "backup"}, "backup"),
-        "migration": ({"lock": "migrate"}, "migrate"),
-        "rollback": ({"lock": "rollback"}, "rollback"),
-        "HA is about to start it": ({"ha": ("started", "stopped")}, "HA"),
-        "it has crashed under HA": ({"ha": "started"}, "HA"),
-        "it runs under HA": ({"ha": "started", "running": True}, "(running)"),
-        "another lock": ({"lock": "snapshot"}, None),
-        "HA keeps it stopped": ({"ha": "stopped"}, None),
-    },
-)
-def test_an_address_is_in_use_while_its_owner_is_briefly_down(api, owner, state):
-    add_template_and_owner(api.host, **owner)
-    warning = Mentions("not started", "VM 106 (", state) if state else Mentions("stopped VM 106")
-    data = STOPPED_CLONE if state else STARTED_CLONE
-    assert_success(change(api, "clone"), CLONED, warned([warning], data))
-    assert api.host.is_running(105) == data["started"]
-
-
-@table(
-    "kind, vm_id, data",
-    {
-        "start": ("start", 106, STOPPED_CLONE),
-        "reboot": ("reboot", 106, STOPPED_CLONE),
-        "rollback": ("rollback", 106, STOPPED_CLONE),
-        "scaling": ("set", 106, STARTED_CLONE),
-        "the start of another container": ("start", 107, STARTED_CLONE),
-    },
-)
-def test_an_address_is_in_use_while_a_change_may_start_its_owner(api, kind, vm_id, data):
-    add_template_and_owner(api.host, running=kind in ("reboot", "rollback"))
-    api.host.add(107)
-    api.host.inject(kind, vm_id, exit_status=0, running=True)  # so that it sets no lock
-    with api.host.hold(kind, vm_id):
-        other = api.background(change, api, kind, vm_id)
-        api.host.wait_until_held(kind, vm_id)
-        api.host.set_running(106, False)
-        assert_success(change(api, "clone"), CLONED, warned([Mentions("VM 106")], data))
-    assert other.result().status == 200
-
-
-def test_an_address_is_in_use_if_the_start_of_the_source_is_queued_behind_its_clone(api):
-    api.host.add(104, net0=STATIC["net0"])
-    response = clone_and_meanwhile(api, lambda: change(api, "start", headers=ASYNC))
-    assert_success(response, CLONED, warned([Mentions("not started", "VM 104")], STOPPED_CLONE))
+def test_a_clone_keeps_its_command_slot_while_it_waits_for_the_guest_list(start):
+    api = start(
+        constants={"GUEST_LIST_SECONDS": 600, "SLOW_SECONDS": 600}, proxmox={"max_commands": 1}
+    )
+    api.host.add_many([104, 106])
+    with api.host.stale_guest_list():
+        clone = api.background(change, api, "clone")
+        api.wait_for_log("ran pct clone")
+        scaling = api.background(change, api, "set", 106)
+        assert not concurrent.futures.wait([clone, scaling], timeout=0.5).done
+    assert (clone.result().status, scaling.result().status) == (200, 200)
+    assert api.host.changes()[1:] == ["pct start 105", "pct set 106 --cores 1"]
 
 
 SOURCE_HAS_STOPPED = Mentions("source VM 104 has stopped", "start it")
-SOURCE_RAN = Mentions("192.0.2.21", "VM 104 (down", "ran when the clone began")
 
 
 @pytest.mark.parametrize("node", ["pve1", "pve2"])
 @table(
     "parameters, warnings, data",
     {
-        "its address": ({}, [SOURCE_RAN], STOPPED_CLONE),
-        "start false": ({"start": False}, [SOURCE_RAN], STOPPED_CLONE),
-        "start true": ({"start": True}, [SOURCE_RAN], STARTED_CLONE),
+        "its address": ({}, [SHARES_21, NOT_STARTED], STOPPED_CLONE),
+        "start false": ({"start": False}, [SHARES_21, NOT_STARTED], STOPPED_CLONE),
+        "start true": ({"start": True}, [SHARES_21], STARTED_CLONE),
         "another address": ({"ip": "192.0.2.22/24"}, [], STARTED_CLONE),
     },
 )
@@ -2026,13 +1983,6 @@ def test_an_address_that_the_source_has_given_up_is_free(api):
     assert_success(request.result(), CLONED, STARTED_CLONE)
 
 
-def test_a_running_source_does_not_keep_the_address_of_a_stopped_container_in_use(api):
-    api.host.add(104, running=True)
-    api.host.add(106, net0=STATIC["net0"])
-    response = change(api, "clone", ip="192.0.2.21/24", gateway="192.0.2.1")
-    assert_success(response, CLONED, warned([Mentions("stopped VM 106")], STARTED_CLONE))
-
-
 def test_a_failed_clone_also_says_that_its_source_has_stopped(api):
     api.host.add(104, running=True)
     api.host.inject("clone", 104, stderr="unexpected state change\n", running=False)
@@ -2051,25 +2001,12 @@ def test_a_clone_succeeds_if_the_state_of_its_source_cannot_be_read_afterwards(s
     assert_success(request.result(), CLONED, warned([warning], STARTED_CLONE))
 
 
-@table("migrates", {"a backup begins": False, "a migration ends": True})
-def test_an_owners_lock_counts_before_and_after_the_look_at_its_node(cluster, migrates):
-    host = cluster.host
-    add_template_and_owner(host, node="pve2", lock="migrate" if migrates else None)
-    with host.hold("ssh", "pve2"):
-        request = cluster.background(change, cluster, "clone")
-        host.wait_until_held("ssh", "pve2")
-        if migrates:
-            host.migrate(106, "pve4")
-        else:
-            host.add(106, node="pve2", net0=STATIC["net0"], lock="backup")
-    assert_success(request.result(), CLONED, warned([Mentions("VM 106 (down")], STOPPED_CLONE))
-
-
-def test_an_owner_on_a_node_that_the_daemon_does_not_manage_may_be_running(start):
-    api = start(nodes=NODES, proxmox={"cluster": "off"})
-    add_template_and_owner(api.host, node="pve2")
-    warning = Mentions("not started", "VM 106", "may be running")
-    assert_success(change(api, "clone"), CLONED, warned([warning], STOPPED_CLONE))
+@pytest.mark.parametrize("mode", ["auto", "off"])
+def test_an_address_on_another_node_is_a_conflict_without_a_login(start, mode):
+    api = start(nodes=NODES, proxmox={"cluster": mode})
+    api.host.add(104, template=1, net0=STATIC["net0"])
+    api.host.add(106, node="pve2", net0=STATIC["net0"])
+    assert_success(change(api, "clone"), CLONED, held_back(Mentions("192.0.2.21 with VM 106")))
     assert api.host.calls("ssh") == []
 
 
@@ -2083,44 +2020,55 @@ def test_the_address_of_a_deleted_clone_is_free_again(api):
 
 
 @table(
-    "stopped, running, owners",
+    "vm_ids, owners",
     {
-        "two are stopped": ([104, 106], [], "the stopped VM 104, the stopped VM 106"),
-        "the second runs": ([104], [106], "VM 106 (running), VM 104"),
-        "three": ([104], [106, 107], "VM 106 (running), VM 104, VM 107"),
-        "four": ([104, 106, 107], [108], "VM 108 (running), VM 104, VM 106 and 1 more"),
-        "forty": (
-            [104, *range(200, 239)], [],
-            "the stopped VM 104, the stopped VM 200, the stopped VM 201 and 37 more",
-        ),
+        "two": ([104, 106], "VM 104, VM 106"),
+        "three": ([104, 106, 107], "VM 104, VM 106, VM 107"),
+        "four": ([104, 106, 107, 108], "VM 104, VM 106, VM 107 and 1 more"),
+        "forty": ([104, *range(200, 239)], "VM 104, VM 200, VM 201 and 37 more"),
     },
-)  # fmt: skip
-def test_one_warning_names_a_few_owners_of_an_address_and_a_running_one_first(
-    api, stopped, running, owners
-):
-    api.host.add_many(stopped, net0=static_net("192.0.2.21"))
-    api.host.add_many(running, running=True, net0=static_net("192.0.2.21"))
-    remarks = ["not started"] if running else []
-    warning = Mentions(f"shares 192.0.2.21 with {owners};", *remarks)
-    data = STOPPED_CLONE if running else STARTED_CLONE
-    assert_success(change(api, "clone"), CLONED, warned([warning], data))
+)
+def test_one_warning_names_a_few_owners_of_an_address(api, vm_ids, owners):
+    api.host.add_many(vm_ids, net0=static_net("192.0.2.21"))
+    warning = Matches(f".* shares 192.0.2.21 with {owners}")
+    assert_success(change(api, "clone"), CLONED, held_back(warning))
 
 
-@pytest.mark.parametrize("starts", [None, False])
-@pytest.mark.parametrize("onboot", [1, 0, None])
-def test_only_a_clone_with_onboot_is_said_to_start_at_boot(api, starts, onboot):
-    api.host.add(104, onboot=onboot, **STATIC)
-    (warning,) = change(api, "clone", start=starts).body["data"]["warnings"]
-    assert ("boot" in warning) == bool(onboot)
+@on_both_nodes
+@table(
+    "source, parameters, loses_it",
+    {
+        "a shared address": (STATIC, {}, True),
+        "a shared address and start false": (STATIC, {"start": False}, True),
+        "a physical card": ({"lines": ["lxc.net.1.type: phys"]}, {}, True),
+        "a shared address and start true": (STATIC, {"start": True}, False),
+        "no conflict and start false": ({}, {"start": False}, False),
+        "onboot is off already": ({**STATIC, "onboot": 0}, {}, False),
+    },
+)
+def test_a_stopped_clone_with_a_conflict_loses_onboot(cluster, node, source, parameters, loses_it):
+    host = cluster.host
+    host.add(104, node=node, **{"onboot": 1, **source})
+    warnings = change(cluster, "clone", **parameters).body["data"].get("warnings", [])
+    assert (Mentions(105, "lost onboot") in warnings) == loses_it
+    assert ("pct set 105 --onboot 0" in host.changes(node)) == loses_it
+    assert host.config(105)["onboot"] == ("0" if loses_it else host.config(104)["onboot"])
 
 
-def test_the_warning_names_all_shared_addresses_and_no_other(api):
+def test_a_clone_that_cannot_lose_onboot_is_incomplete(api):
+    api.host.add(104, onboot=1, **STATIC)
+    api.host.inject("set", 105, stderr="it failed\n")
+    details = Mentions("192.0.2.21, and the setting onboot")
+    assert_error(change(api, "clone"), 500, "incomplete", details=details, data=STOPPED_CLONE)
+
+
+def test_the_warnings_name_all_shared_addresses_and_no_other(api):
     net1, net2 = "name=eth1,ip=10.1.0.5/24", "name=eth2,ip6=2001:db8::5/64"
     api.host.add(104, running=True, net0=static_net("192.0.2.21"), net1=net1, net2=net2)
     api.host.add(106, net0=static_net("192.0.2.22"), net1="name=eth1,ip=10.1.0.6/24")
-    warning = Mentions("shares 10.1.0.5, 192.0.2.22, 2001:db8::5 with VM 104 (running), VM 106;")
+    shared = "10.1.0.5 with VM 104", "192.0.2.22 with VM 106", "2001:db8::5 with VM 104"
     response = change(api, "clone", ip="192.0.2.22/24")
-    assert_success(response, CLONED, warned([warning], STOPPED_CLONE))
+    assert_success(response, CLONED, held_back(*map(Mentions, shared)))
 
 
 @table(
@@ -2137,36 +2085,19 @@ def test_the_warning_names_all_shared_addresses_and_no_other(api):
 def test_an_address_in_a_raw_line_is_shared_in_spite_of_ip(api, line, address):
     api.host.add(104, running=True, lines=[line])
     warning = Mentions(f"shares {address} with VM 104")
-    data = warned([warning], STOPPED_CLONE) if address else STARTED_CLONE
+    data = held_back(warning) if address else STARTED_CLONE
     assert_success(change(api, "clone", ip="dhcp"), CLONED, data)
 
 
-@pytest.mark.parametrize("force", [True, None])
-def test_only_a_forced_start_goes_on_if_the_addresses_cannot_be_checked(start, force):
+@pytest.mark.parametrize("starts", [True, None, False])
+def test_a_clone_fails_if_the_addresses_cannot_be_read(start, starts):
     api = start(constants={"OUTAGE_SECONDS": 0})
     api.host.add_many([104, 106], net0=static_net("192.0.2.21"))
     api.host.config_path(106).unlink()
     api.host.config_path(106).mkdir()  # reading it fails
-    response = change(api, "clone", start=force)
-    if force:
-        warning = Mentions("could not check", "address", "cannot be read")
-        assert_success(response, CLONED, warned([warning], STARTED_CLONE))
-    else:
-        assert_error(response, 500, "incomplete", details=TEXT, data=STOPPED_CLONE)
-    assert api.host.is_running(105) == bool(force)
-
-
-@pytest.mark.parametrize("unreadable", [105, 106], ids=["the clone", "another container"])
-def test_a_clone_that_stays_stopped_succeeds_if_its_address_cannot_be_checked(start, unreadable):
-    api = start(constants={"OUTAGE_SECONDS": 0})
-    api.host.add_many([104, 106], **STATIC)
-    with api.host.hold("delsnapshot", 104):
-        request = api.background(change, api, "clone", start=False)
-        api.host.wait_until_held("delsnapshot", 104)
-        api.host.config_path(unreadable).unlink()
-        api.host.config_path(unreadable).mkdir()  # reading it fails
-    warning = Mentions("could not check", "address", "cannot be read")
-    assert_success(request.result(), CLONED, warned([warning], STOPPED_CLONE))
+    response = change(api, "clone", start=starts)
+    assert_error(response, 500, "incomplete", details=TEXT, data=STOPPED_CLONE)
+    assert not api.host.is_running(105)
 
 
 @table("starts, data", {"started": (None, STARTED_CLONE), "stopped": (False, STOPPED_CLONE)})
@@ -2287,46 +2218,48 @@ def test_the_address_of_a_clones_gateway_is_in_use(
     api.host.add(104, **source)
     response = change(api, "clone", start=starts, **parameters)
     warnings = [TWO_GATEWAYS] if "net1" in source else []
-    warnings.append(Mentions(f"shares {address} with its gateway;"))
-    assert_success(response, CLONED, {"vm_id": 105, "started": started, "warnings": warnings})
+    warnings.append(Mentions(f"shares {address} with the gateway of VM 105"))
+    data = warned(warnings, STARTED_CLONE) if started else held_back(*warnings)
+    assert_success(response, CLONED, data)
     assert api.host.is_running(105) == started
 
 
-@table("parameters", {"inherited": {}, "sent": {"ip": "192.0.2.1/24"}})
-def test_a_gateways_address_that_the_source_has_too_is_not_in_use(api, parameters):
-    api.host.add(104, template=1, net0=static_net("192.0.2.1"))
-    assert_success(change(api, "clone", **parameters), CLONED, STARTED_CLONE)
-
-
 @table(
-    "running, owner",
-    {"running": (True, "VM 106 (running)"), "stopped": (False, "the stopped VM 106")},
+    "address, user",
+    {
+        "its own gateway": ("192.0.2.1", "the gateway of VM 105"),
+        "a node": ("192.0.2.12", "node 'pve2'"),
+    },
 )
-def test_a_container_with_the_gateways_address_is_named(api, running, owner):
-    api.host.add(104, **STATIC)
-    api.host.add(106, running=running, net0="name=eth0,ip=192.0.2.1/24")
-    warning = Mentions("not started", f"192.0.2.1 with its gateway and with {owner};")
-    response = change(api, "clone", ip="192.0.2.1/24")
-    assert_success(response, CLONED, warned([warning], STOPPED_CLONE))
+def test_an_address_is_a_conflict_even_if_the_template_has_it_too(cluster, address, user):
+    cluster.host.add(104, template=1, net0=static_net(address))
+    warning = Mentions(f"shares {address} with {user}")
+    assert_success(change(cluster, "clone"), CLONED, held_back(warning))
+
+
+def test_a_container_with_the_gateways_address_is_named_first(api):
+    api.host.add_many([101, 102, 103, 104], **STATIC)
+    api.host.add(106, net0="name=eth0,ip=192.0.2.1/24")
+    warning = Mentions("192.0.2.1 with VM 106, the gateway of VM 105,")
+    assert_success(change(api, "clone", ip="192.0.2.1/24"), CLONED, held_back(warning))
 
 
 @table(
     "ip, gateway, whom",
     {
-        "ip and gateway are swapped": ("192.0.2.1", "192.0.2.30", "its source's gateway"),
+        "ip and gateway are swapped": ("192.0.2.1", "192.0.2.30", "the gateway of VM 104"),
+        "a template's gateway": ("192.0.2.254", None, "the gateway of VM 106"),
         "this node": ("192.0.2.11", None, "node 'pve1'"),
         "a node after one without an address": ("192.0.2.14", None, "node 'pve4'"),
         "it only begins like a node's": ("192.0.2.110", None, None),
     },
 )
-@table("starts, data", {"default": (None, STARTED_CLONE), "false": (False, STOPPED_CLONE)})
-def test_the_address_of_a_node_or_the_sources_gateway_is_only_a_warning(
-    cluster, ip, gateway, whom, starts, data
-):
+def test_the_address_of_a_node_or_of_any_gateway_is_a_conflict(cluster, ip, gateway, whom):
     cluster.host.add(104, **STATIC)
-    response = change(cluster, "clone", ip=f"{ip}/24", gateway=gateway, start=starts)
-    warnings = [Mentions(f"shares {ip} with {whom};")] if whom else []
-    assert_success(response, CLONED, warned(warnings, data))
+    cluster.host.add(106, node="pve2", template=1, net0="name=eth0,gw=192.0.2.254")
+    response = change(cluster, "clone", ip=f"{ip}/24", gateway=gateway)
+    data = held_back(Mentions(f"shares {ip} with {whom}")) if whom else STARTED_CLONE
+    assert_success(response, CLONED, data)
     assert cluster.host.is_running(105) == data["started"]
 
 
@@ -2334,8 +2267,7 @@ def test_the_address_of_a_single_host_is_a_warning(start_with_mounts):
     api = start_with_mounts({"/etc/hosts": "2001:DB8:0::3 proxmox\n"})
     api.host.add(104)
     response = change(api, "clone", ip="2001:db8::3/64", gateway="fe80::1", start=False)
-    warning = Mentions("shares 2001:db8::3 with node 'proxmox';")
-    assert_success(response, CLONED, warned([warning], STOPPED_CLONE))
+    assert_success(response, CLONED, held_back(Mentions("2001:db8::3 with node 'proxmox'")))
 
 
 @table(
@@ -2354,22 +2286,10 @@ def test_a_single_host_prefers_an_address_other_than_loopback(start_with_mounts,
     api.host.add(104)
     assert get_data(api, "/resource/cluster/status")["nodes"][0]["address"] == address
     response = change(api, "clone", ip="192.0.2.9/24", gateway="192.0.2.1", start=False)
-    warnings = [Mentions("shares 192.0.2.9 with node")] if address == "192.0.2.9" else []
+    warnings = (
+        [Mentions("shares 192.0.2.9 with node"), NOT_STARTED] if address == "192.0.2.9" else []
+    )
     assert_success(response, CLONED, warned(warnings, STOPPED_CLONE))
-
-
-def test_a_nodes_address_that_the_source_has_too_is_no_warning(cluster):
-    cluster.host.add(104, template=1, net0=static_net("192.0.2.12"))
-    assert_success(change(cluster, "clone"), CLONED, STARTED_CLONE)
-
-
-@table("address, starts", {"new": ("192.0.2.51", True), "the source's router": ("10.0.0.1", False)})
-def test_a_clone_may_be_its_own_gateway_if_its_source_is(api, address, starts):
-    api.host.add(104, running=True, net0=static_net("192.0.2.1"), net1="name=eth1,gw=10.0.0.1")
-    response = change(api, "clone", ip=f"{address}/24", gateway=address)
-    in_use = [] if starts else [Mentions("not started", f"{address} with its gateway;")]
-    data = {"vm_id": 105, "started": starts, "warnings": [TWO_GATEWAYS, *in_use]}
-    assert_success(response, CLONED, data)
 
 
 @table(
@@ -2384,7 +2304,7 @@ def test_a_clone_may_be_its_own_gateway_if_its_source_is(api, address, starts):
 def test_a_failed_clone_names_the_addresses_of_its_source(api, failing, settings, kept):
     api.host.add(104, net0=static_net("192.0.2.21"), **settings)
     api.host.inject(failing, 105, stderr="it failed\n")
-    response = change(api, "clone", ip="192.0.2.22/24")
+    response = change(api, "clone", ip="192.0.2.22/24", start=True)
     assert_error(response, 500, "incomplete", details=TEXT, data=STOPPED_CLONE)
     details = response.body["details"]
     assert re.findall("VM 105 still has its source's address (.*)", details) == kept
@@ -2405,7 +2325,7 @@ def test_an_address_of_an_interface_above_9_is_in_use(api):
     api.host.add(104)
     api.host.add(106, running=True, net10=static_net("192.0.2.21"))
     response = change(api, "clone", ip="192.0.2.21/24", gateway="192.0.2.1")
-    assert_success(response, CLONED, {**STOPPED_CLONE, "warnings": [Mentions(106, "192.0.2.21")]})
+    assert_success(response, CLONED, held_back(Mentions(106, "192.0.2.21")))
 
 
 @table(
@@ -2467,10 +2387,11 @@ OWN_ADDRESS = Mentions("VM 105 may have its source's address", "pct mount 105", 
         "manual elsewhere": ("debian", ["ip=dhcp,ip6=manual", "ip=manual"], []),
     },
 )
-def test_a_clone_that_may_set_its_own_address_warns(api, ostype, networks, warnings):
+def test_a_clone_that_may_set_its_own_address_stays_stopped(api, ostype, networks, warnings):
     settings = {f"net{i}": f"name=eth{i},{options}" for i, options in enumerate(networks)}
     api.host.add(104, ostype=ostype, **{"net0": None, **settings})
-    assert_success(change(api, "clone", start=False), CLONED, warned(warnings, STOPPED_CLONE))
+    data = held_back(*warnings) if warnings else STARTED_CLONE
+    assert_success(change(api, "clone"), CLONED, data)
 
 
 BLANK = {"net0": "name=eth0,bridge=vmbr0"}
@@ -2494,18 +2415,20 @@ MANUAL = {"net0": "name=eth0,ip=manual"}
         "no net0": ({"net0": None}, None, None),
     },
 )  # fmt: skip
-def test_a_clone_starts_and_says_why_it_may_have_its_sources_address(api, source, ip, cause):
+def test_a_clone_says_why_it_may_have_its_sources_address(api, source, ip, cause):
     api.host.add(104, **source)
     warnings = [Mentions(*OWN_ADDRESS.facts, f"the source has {cause}")] if cause else []
-    assert_success(change(api, "clone", ip=ip), CLONED, warned(warnings, STARTED_CLONE))
-    assert api.host.is_running(105)
+    is_conflict = cause and "template" not in source
+    data = held_back(*warnings) if is_conflict else warned(warnings, STARTED_CLONE)
+    assert_success(change(api, "clone", ip=ip), CLONED, data)
+    assert api.host.is_running(105) == data["started"]
 
 
-def test_an_unmanaged_clone_is_started_and_warns_although_it_got_an_address(api):
+def test_an_unmanaged_clone_stays_stopped_although_it_got_an_address(api):
     api.host.add(104, running=True, ostype="unmanaged", net0="name=eth0,ip=192.0.2.13/24")
     response = change(api, "clone", ip="192.0.2.14/24", gateway="192.0.2.1")
-    assert_success(response, CLONED, {"vm_id": 105, "started": True, "warnings": [OWN_ADDRESS]})
-    assert api.host.is_running(105)
+    assert_success(response, CLONED, held_back(OWN_ADDRESS))
+    assert not api.host.is_running(105)
 
 
 @table(
@@ -2521,10 +2444,36 @@ def test_an_unmanaged_clone_is_started_and_warns_although_it_got_an_address(api)
         ),
     },
 )  # fmt: skip
-def test_a_host_directory_that_a_clone_shares_is_a_warning(api, entries, shared):
+def test_a_host_directory_that_a_clone_shares_is_a_conflict(api, entries, shared):
     api.host.add(104, lines=[f"lxc.mount.entry{entry} none bind 0 0" for entry in entries])
     warnings = [Mentions(105, f" {path} ", "lxc.mount.entry") for path in shared]
-    assert_success(change(api, "clone", start=False), CLONED, warned(warnings, STOPPED_CLONE))
+    assert_success(change(api, "clone"), CLONED, held_back(*warnings) if shared else STARTED_CLONE)
+
+
+@table(
+    "entries, is_conflict",
+    {
+        "read-only": (["/srv/a a none bind,ro 0 0"], False),
+        "a single file": (["/usr/lib/libcuda.so a none bind,optional,create=file"], False),
+        "a directory that is created": (["/srv/a a none bind,create=dir"], True),
+        "ro only in other fields and words": (["/srv/ro ro none bind,errors=remount-ro"], True),
+        "no options": (["/srv/a a"], True),
+        "only the last is read-only": (["/srv/a a none bind", "/srv/b b none ro,bind"], True),
+    },
+)
+def test_a_raw_mount_that_is_read_only_or_a_file_is_only_a_warning(api, entries, is_conflict):
+    api.host.add(104, lines=[f"lxc.mount.entry: {entry}" for entry in entries])
+    warnings = [Mentions(105, entry.split()[0]) for entry in entries]
+    data = held_back(*warnings) if is_conflict else warned(warnings, STARTED_CLONE)
+    assert_success(change(api, "clone"), CLONED, data)
+
+
+@pytest.mark.parametrize("line", ["lxc.mount.entry: /srv/a a none bind", "lxc.net.1.type: phys"])
+@table("source, starts", {"a template": ({"template": 1}, None), "start true": ({}, True)})
+def test_a_template_or_start_true_leaves_only_the_warning_of_a_raw_line(api, line, source, starts):
+    api.host.add(104, lines=[line], **source)
+    warning = Mentions(105, line.partition(":")[0])
+    assert_success(change(api, "clone", start=starts), CLONED, warned([warning], STARTED_CLONE))
 
 
 @table(
@@ -2536,10 +2485,10 @@ def test_a_host_directory_that_a_clone_shares_is_a_warning(api, entries, shared)
         "a virtual card": (["lxc.net.1.type: macvlan", "lxc.net.1.link: phys"], []),
     },
 )
-def test_a_clone_with_a_physical_network_card_starts_with_a_warning(api, lines, cards):
+def test_a_clone_with_a_physical_network_card_stays_stopped(api, lines, cards):
     api.host.add(104, lines=lines)
     warnings = [Mentions(105, f"lxc.net.{card}.type: phys", "only one") for card in cards]
-    assert_success(change(api, "clone"), CLONED, warned(warnings, STARTED_CLONE))
+    assert_success(change(api, "clone"), CLONED, held_back(*warnings) if cards else STARTED_CLONE)
 
 
 @table(
@@ -2709,7 +2658,7 @@ def change_while_the_guest_list_is_stale(api, kind, vm_id):
     """Check that a change of container 105 waits for the list, and return its response."""
     with api.host.stale_guest_list():
         response = api.background(change, api, kind, vm_id)
-        wait_until(lambda: api.host.is_running(105) == (kind == "clone"))
+        api.wait_for_log(f"ran pct {kind}")
         assert not concurrent.futures.wait([response], timeout=0.5).done
     return response.result()
 
@@ -2729,7 +2678,7 @@ def test_the_next_list_has_a_new_clone(start):
     assert [row["vm_id"] for row in get_data(api, "/resource/vm/list")] == [104, 105]
 
 
-def test_a_change_that_waits_for_the_guest_list_counts_as_no_command(start):
+def test_a_deletion_that_waits_for_the_guest_list_counts_as_no_command(start):
     api = start(constants={"GUEST_LIST_SECONDS": 600}, proxmox={"max_commands": 1})
     api.host.add_many([104, 106])
     with api.host.stale_guest_list():
@@ -6539,7 +6488,7 @@ def test_the_daemons_own_warnings_all_stay_whole(api):
     paths = [f"/srv/{number}/{'x' * 1000}" for number in range(41)]
     api.host.add(104, lines=[f"lxc.mount.entry: {path} srv none bind 0 0" for path in paths])
     warnings = [Mentions(path) for path in paths]
-    assert_success(change(api, "clone"), CLONED, warned(warnings, STARTED_CLONE))
+    assert_success(change(api, "clone"), CLONED, held_back(*warnings))
 
 
 PROXMOX_QUOTE = "vm 104 - unable to parse config: "
@@ -9375,27 +9324,14 @@ def test_memory_in_use_is_checked_on_another_node(cluster):
 
 
 @table(
-    "node, running, data",
-    {
-        "running": ("pve2", True, {**STOPPED_CLONE, "warnings": [Mentions(200, "192.0.2.71")]}),
-        "stopped": ("pve2", False, {**STARTED_CLONE, "warnings": [Mentions(200, "192.0.2.71")]}),
-        "offline": ("pve3", False, {**STOPPED_CLONE, "warnings": [Mentions(200, "192.0.2.71")]}),
-    },
+    "node, running",
+    {"running": ("pve2", True), "stopped": ("pve2", False), "offline": ("pve3", False)},
 )
-def test_a_clones_address_is_checked_on_other_nodes(cluster, node, running, data):
+def test_a_clones_address_is_checked_on_other_nodes(cluster, node, running):
     cluster.host.add(104)
     cluster.host.add(200, node=node, running=running, net0=static_net("192.0.2.71"))
-    cluster.host.report_container(200, status="stopped" if running else "running")  # outdated
     response = change(cluster, "clone", ip="192.0.2.71/24", gateway="192.0.2.1")
-    assert_success(response, CLONED, data)
-
-
-def test_no_other_node_is_asked_once_a_running_owner_of_the_address_is_known(cluster):
-    cluster.host.add(104, **STATIC)
-    cluster.host.add(200, node="pve2", **STATIC)
-    cluster.host.inject("ssh", "pve2", stderr=NO_ROUTE + "\n")
-    warning = Mentions("with VM 104 (running), VM 200;")
-    assert_success(change(cluster, "clone", start=True), CLONED, warned([warning], STARTED_CLONE))
+    assert_success(response, CLONED, held_back(Mentions(200, "192.0.2.71")))
 
 
 def test_a_change_on_an_offline_node_is_not_attempted(cluster):
@@ -10228,7 +10164,7 @@ def test_the_main_log_has_the_warnings_of_a_successful_change(start):
     api.host.add(104, running=True, protection=1, net0="name=eth0,ip=192.0.2.4/24")
     assert change(api, "set").status == 200
     warnings = change(api, "clone").body["data"]["warnings"]
-    assert warnings == [Mentions("protected"), Mentions("not started")]
+    assert warnings == [Mentions("protected"), Mentions("shares"), NOT_STARTED]
     assert logged_warnings(api) == [("INFO", r"\n".join(warnings))]
 
 

@@ -640,7 +640,7 @@ PCT_COMMANDS = {
 }
 # The simulated options. Before you add one, check that the real pct has it.
 PCT_OPTIONS = {
-    "set": ["cores", "memory", "swap", "net0", "lock", "protection"],
+    "set": ["cores", "memory", "swap", "net0", "onboot", "lock", "protection"],
     "snapshot": ["description"],
     "rollback": ["start"],
     "clone": ["hostname", "storage", "full", "snapname"],
