@@ -683,6 +683,12 @@ def clone(
     content type `images`). A later guest may have the same id, so read the notes of `/clone/delete`
     before you remove a volume.
 
+    Without `new_vm_id`, the clone gets the lowest free id of which nothing is known. Next come the
+    ids in VE 9.3's record of used ids, in Proxmox's graphs, or in a remembered operation that did
+    something. Last come those that a backup job lists or excludes, or that have a backup's log on
+    this node. The default is never an id that this daemon deleted in the last 60 s, or one in the
+    `vm_ids` of a role that may both create and delete clones.
+
     An id from `containers.allowed` or `new_vm_id` has to satisfy `next-id` in datacenter.cfg only
     if that has `enforce=1`, which makes it binding for all containers and virtual machines. In that
     case, a `new_vm_id` that violates it gets 409.
@@ -781,25 +787,9 @@ def refuse_id(new_vm_id: int, pool: str | None) -> None:
 
 
 def free_ids() -> tuple[Iterator[int], str]:
-    """Return the ids that a clone may get, lowest first, and the settings that select them."""
+    """Return the ids that a clone may get, the safest first, and the settings that select them."""
     rules = config.containers
-    ids: Iterable[int] = sorted(rules.allowed)
-    where = "containers.allowed" if rules.allowed else "the next-id range"
-    found = re.search(r"(?m)^next-id:(.*)", read_pve("datacenter.cfg"))
-    options = parse_properties(found[1].strip() if found else "")
-    if not rules.allowed or BOOLEANS.get(options.get("enforce", "").lower()):
-        lower = to_int(options.get("lower")) or MIN_ID
-        upper = to_int(options.get("upper")) or MAX_ID + 1  # exclusive
-        if lower > MAX_ID:
-            cause = f"next-id in datacenter.cfg starts at {lower}, but ids above {MAX_ID}"
-            raise ApiError(409, f"{cause} cannot be used with this API; send new_vm_id")
-        is_unique = BOOLEANS.get(options.get("unique", "").lower())
-        used = read_pve("virtual-guest/used-guest-ids") if is_unique else ""
-        highest = max(rules.allowed, default=MAX_ID)
-        ids = chain(*unused_ranges(used, lower, min(upper, highest + 1)))
-        if rules.allowed:
-            ids = sorted(set(rules.allowed).intersection(ids))
-            where += " that next-id in datacenter.cfg accepts"
+    permitted, unrecorded, where = next_id_ranges()
     # Proxmox can leave a failed clone's id in a pool, whose keys would reach the next guest.
     taken = {*guests(), *resource_pools().by_id, *rules.protected, *rules.clone_only}
     # A program that deletes its own clones by a fixed id would destroy another's with that id.
@@ -811,7 +801,39 @@ def free_ids() -> tuple[Iterator[int], str]:
     }
     if spare:
         where += " (outside the vm_ids of roles that create and delete clones)"
-    return (vm_id for vm_id in ids if vm_id not in taken and vm_id not in spare), where
+
+    def ids_in(ranges: list[range], avoided: set[int]) -> Iterator[int]:
+        listed = (vm_id for vm_id in sorted(rules.allowed) if any(vm_id in each for each in ranges))
+        ids = listed if rules.allowed else chain(*ranges)
+        return (vm_id for vm_id in ids if vm_id not in avoided)
+
+    # A used id may still be in an old response, or have backups that the clone's would prune.
+    done = (each for each in operations.remembered() if not each.did_nothing)
+    used = ids_with_graphs() | {vm_id for each in done for vm_id in each.vm_ids}
+    backed_up = ids_with_backups()
+    unknown = ids_in(unrecorded, taken | spare | backed_up | used)
+    without_backups = ids_in(permitted, taken | spare | backed_up)
+    return chain(unknown, without_backups, ids_in(permitted, taken | spare)), where
+
+
+def next_id_ranges() -> tuple[list[range], list[range], str]:
+    """Return the ids that next-id permits, those of them not recorded as used, and their name."""
+    found = re.search(r"(?m)^next-id:(.*)", read_pve("datacenter.cfg"))
+    options = parse_properties(found[1].strip() if found else "")
+    if not config.containers.allowed:
+        where = "the next-id range"
+    elif BOOLEANS.get(options.get("enforce", "").lower()):
+        where = "containers.allowed that next-id in datacenter.cfg accepts"
+    else:
+        where, options = "containers.allowed", {}
+    lower = to_int(options.get("lower")) or MIN_ID
+    upper = min(to_int(options.get("upper")) or MAX_ID + 1, MAX_ID + 1)  # exclusive
+    if lower > MAX_ID:
+        cause = f"next-id in datacenter.cfg starts at {lower}, but ids above {MAX_ID}"
+        raise ApiError(409, f"{cause} cannot be used with this API; send new_vm_id")
+    unrecorded = list(unused_ranges(read_pve("virtual-guest/used-guest-ids"), lower, upper))
+    is_unique = BOOLEANS.get(options.get("unique", "").lower())
+    return (unrecorded if is_unique else [range(lower, upper)]), unrecorded, where
 
 
 def refuse_unless_it_fits(change: Change, target_name: str | None) -> list[Storage]:
@@ -4121,6 +4143,24 @@ def require_pool(name: str) -> ResourcePools:
     return pools
 
 
+GRAPHS = "/var/lib/rrdcached/db"
+
+
+def ids_with_graphs() -> set[int]:
+    """Every node keeps a graph of each guest of the cluster, also after the guest's deletion."""
+    paths = "\n".join(glob(f"{GRAPHS}/pve*-vm*/*"))
+    return set(map(int, re.findall(r"(?m)/([0-9]+)(?:\.old)?$", paths)))  # VE 9's upgrade adds .old
+
+
+def ids_with_backups() -> set[int]:
+    """Return the ids that a backup job names, or of which this node has a backup's log."""
+    paths = "\n".join(glob(f"{BACKUP_LOGS}/*.log"))
+    ids = re.findall(r"(?m)/(?:lxc|qemu)-([0-9]+)\.log$", paths)
+    for job in parse_section_file(read_pve("jobs.cfg")).values():
+        ids += re.findall("[0-9]+", f"{job.get('vmid', '')} {job.get('exclude', '')}")
+    return set(map(int, ids))
+
+
 def storages() -> dict[str, Storage]:
     sections = parse_section_file(read_pve("storage.cfg"))
     # Proxmox has this storage even without storage.cfg (parse_config in PVE::Storage::Plugin).
@@ -5165,12 +5205,7 @@ PRINTABLE_LINES = r"[^\x00-\x09\x0b\x0c\x0e-\x1f\x7f-\x9f]*"
 DHCP_OR_CIDR = "(dhcp|[0-9A-Fa-f:.]+/([89]|[1-9][0-9]|1[0-2][0-9]))"
 PARAMETERS = {
     "vm_id": integer(MIN_ID, MAX_ID, examples=[MAX_ID]),
-    "new_vm_id": integer(
-        MIN_ID,
-        MAX_ID,
-        "default: the lowest id that has been free for a minute, and is not in the vm_ids of a role"
-        " that may both create and delete clones",
-    ),
+    "new_vm_id": integer(MIN_ID, MAX_ID, "default: a free id, if possible one that was never used"),
     "new_vm_name": string(rf"{DNS_LABEL}(\.{DNS_LABEL})*", 63, "a hostname of 1 to 63 characters"),
     "cores": integer(1, 128),
     "memory": integer(64, 1048576, "MB"),

@@ -135,6 +135,7 @@ def start(fork_server, hosts_directory):
             "SWAPPINESS": str(host.directory / "swappiness"),
             "UNIX_SOCKETS": str(host.directory / "unix"),
             "BACKUP_LOGS": str(host.directory / "vzdump"),
+            "GRAPHS": str(host.directory / "graphs"),
             "POLL_SECONDS": 0.02,
             "TICK_SECONDS": 0.02,
             "REPORT_SECONDS": REPORT_SECONDS,
@@ -389,6 +390,7 @@ LIMITS = {
     "SWAPPINESS": "/proc/sys/vm/swappiness",
     "UNIX_SOCKETS": "/proc/net/unix",
     "BACKUP_LOGS": "/var/log/vzdump",
+    "GRAPHS": "/var/lib/rrdcached/db",
 }
 
 
@@ -2599,12 +2601,12 @@ def test_a_clone_gets_no_id_that_the_api_cannot_address(start):
         "a line spans a million ids": ("unique=1", "100-999998\n", [], 999999),
         "all are used": ("unique=1", "100-999999999\n", [], None),
         "the list is missing": ("unique=1", None, [], 100),
-        "unique is off": ("unique=0", "100-103\n", [], 100),
-        "unique is not set": ("lower=101", "100-103\n", [], 101),
+        "unique is off": ("unique=0,upper=104", "100-103\n", [], 100),
+        "unique is not set": ("lower=101,upper=104", "100-103\n", [], 101),
         "allowed overrides next-id": ("unique=1", "100-110\n", [104, 107], 107),
         "enforce is off": ("unique=1,lower=200,enforce=0", "107\n", [104, 107], 107),
         "enforced unique": ("unique=1,enforce=1", "107\n", [104, 107, 120], 120),
-        "enforced range": ("lower=120,enforce=1", "120\n", [104, 119, 120, 128], 120),
+        "enforced range": ("lower=120,enforce=1", "120\n", [104, 119, 120], 120),
         "enforced without allowed": ("unique=1,enforce=1", "100\n", [], 101),
     },
 )
@@ -2616,6 +2618,66 @@ def test_a_clone_gets_no_used_id_if_ids_must_be_unique(start, options, used, all
         (api.host.pve / "virtual-guest").mkdir()
         write_file(api.host.pve / "virtual-guest/used-guest-ids", used)
     assert clone_with_any_id(api, 104) == new_id
+
+
+def add_files(host, files):
+    for name, text in files.items():
+        (host.directory / name).parent.mkdir(parents=True, exist_ok=True)
+        write_file(host.directory / name, text)
+
+
+BACKUP_JOB = "vzdump: backup-100\n\tcomment 100\n\tschedule 21:00\n\texclude-path /srv/100\n"
+# Files that show that the id 100 was used, and files that show that it may have backups.
+TRACES_OF_USE = {
+    "the record of VE 9.3": {"pve/virtual-guest/used-guest-ids": "100\n"},
+    "a graph of VE 8": {"graphs/pve2-vm/100": ""},
+    "a graph after the upgrade": {"graphs/pve2-vm/100.old": ""},
+    "a graph of VE 9": {"graphs/pve-vm-9.0/100": ""},
+}
+TRACES_OF_BACKUPS = {
+    "a job lists it": {"pve/jobs.cfg": f"{BACKUP_JOB}\nvzdump: b\n\tvmid 300,100\n"},
+    "a job excludes it": {"pve/jobs.cfg": f"{BACKUP_JOB}\tall 1\n\texclude 100,300\n"},
+    "a container's log": {"vzdump/lxc-100.log": ""},
+    "a virtual machine's log": {"vzdump/qemu-100.log": ""},
+}
+
+
+@table("allowed", {"the next-id range": [], "containers.allowed": [104, 102, 101, 100]})
+@table(
+    "files, order",
+    {
+        **{name: (files, [102, 100, 101]) for name, files in TRACES_OF_USE.items()},
+        **{name: (files, [102, 101, 100]) for name, files in TRACES_OF_BACKUPS.items()},
+        "both": ({"graphs/pve2-vm/100": "", "vzdump/lxc-100.log": ""}, [102, 101, 100]),
+        "other files and options": (
+            {"graphs/pve2-node/100": "", "vzdump/lxc-1000.log": "", "pve/jobs.cfg": BACKUP_JOB},
+            [100, 102, 101],
+        ),
+    },
+)
+def test_unknown_ids_come_first_and_those_with_backups_last(start, allowed, files, order):
+    api = start(containers={"allowed": allowed}, constants={"REPLACE_SECONDS": 0})
+    api.host.add(104)
+    add_files(api.host, {"pve/datacenter.cfg": "next-id: upper=103\n", **files})
+    add_files(api.host, {"graphs/pve-vm-9.0/101": ""})
+    assert [clone_with_any_id(api, 104) for _ in range(4)] == [*order, None]
+
+
+def test_an_id_that_the_client_sends_may_have_backups(api):
+    api.host.add(104)
+    add_files(api.host, {"vzdump/lxc-105.log": "", "graphs/pve2-vm/105": ""})
+    assert_success(change(api, "clone"), CLONED, STARTED_CLONE)
+
+
+def test_a_replayed_response_does_not_name_another_clients_clone(start):
+    old = start()
+    old.host.add(104)
+    assert change(old, "set", 101).body["outcome"] == "nothing_done"  # this does not use up 101
+    first = change(old, "clone", new_vm_id=None, headers=ONCE).body["data"]["vm_id"]
+    assert change(old, "destroy", first).status == 200
+    api = restart(start, old, constants={"ID_REUSE_SECONDS": 0})
+    assert (first, clone_with_any_id(api, 104)) == (100, 101)
+    assert change(api, "clone", new_vm_id=None, headers=ONCE).body["data"]["vm_id"] == 100
 
 
 @pytest.mark.parametrize("limit", ["lower=121", "upper=120", "lower=1000000"])
@@ -2646,9 +2708,9 @@ def test_the_refusal_says_if_the_only_free_id_was_just_deleted(start):
     assert_error(change(api, "clone", new_vm_id=None), 409, "nothing_done", error=error)
 
 
-@table("seconds, new_id", {"within the delay": (600, 102), "after the delay": (0, 100)})
+@table("seconds, new_id", {"within the delay": (600, None), "after the delay": (0, 100)})
 def test_the_id_of_a_deleted_container_is_reused_after_a_delay(start, seconds, new_id):
-    api = start(constants={"ID_REUSE_SECONDS": seconds})
+    api = start(constants={"ID_REUSE_SECONDS": seconds}, containers={"allowed": [100, 101]})
     api.host.add_many([100, 101])
     assert change(api, "destroy", 100).status == 200
     assert clone_with_any_id(api, 101) == new_id
@@ -8385,7 +8447,8 @@ def test_a_record_from_the_future_does_not_reserve_an_id_for_long(start):
     old = start()
     old.host.add(104)
     write_file(old.host.records / "5f0c9d1be2a37468.jsonl", DONE_LINE.replace("17000", "40000"))
-    assert clone_with_any_id(restart(start, old, constants={"ID_REUSE_SECONDS": 0}), 104) == 100
+    api = restart(start, old, constants={"ID_REUSE_SECONDS": 0}, containers={"allowed": [100, 104]})
+    assert clone_with_any_id(api, 104) == 100
 
 
 def test_a_clock_that_is_behind_changes_neither_the_times_nor_the_order_of_records(start):

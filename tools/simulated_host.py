@@ -6,6 +6,7 @@ The directory contains:
     pve/        /etc/pve
     cgroup/     /sys/fs/cgroup; a running container has a directory in cgroup/lxc
     vzdump/     /var/log/vzdump
+    graphs/     /var/lib/rrdcached/db, if a test creates it
     meminfo     /proc/meminfo
     swappiness  /proc/sys/vm/swappiness
     unix        /proc/net/unix, with the command socket of each running container
