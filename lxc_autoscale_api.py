@@ -123,6 +123,7 @@ NEEDED_RECORD_SECONDS = 20  # the same, if the change must not begin without it
 TURN_SECONDS = 60  # for an operation to wait for its turn
 QUEUE_SECONDS = 3600  # the same, if its client does not wait (202)
 SLOW_SECONDS = 30  # after which a command no longer counts against proxmox.max_commands
+FIREWALL_SECONDS = 12  # for Proxmox to load a container's firewall; it does so every 10 s
 STATE_SECONDS = 3  # for a container to run or have stopped after its command
 HA_SECONDS = 300  # the same, if Proxmox HA has to do it
 CERTIFICATE_SECONDS = 60  # after which the certificate is read again
@@ -1160,7 +1161,11 @@ def root_disk_refusals(ct: Container) -> str:
 
 @Endpoint("POST", "/power/start", "Started VM {vm_id}")
 def start_container(change: Change, vm_id: int) -> None:
-    """Start a container."""
+    """Start a container.
+
+    If the container's firewall is enabled, the start waits until its `firewall/ID.fw` is 12 s old,
+    so that Proxmox has loaded the rules. A container under HA starts without that wait.
+    """
     set_power(change, START, vm_id)
 
 
@@ -1211,6 +1216,8 @@ def set_power(change: Change, command: Command, vm_id: int, **options: Any) -> N
     if is_settled(change, vm_id, runs):
         change.warn(already)
         return
+    if runs:
+        time.sleep(change.read(seconds_until_firewall_is_loaded, vm_id))
     try:
         step = change.pct(command, vm_id=vm_id, **options)
         wait_until(change, vm_id, runs, step, options.get("timeout", 0))
@@ -4141,6 +4148,16 @@ def require_pool(name: str) -> ResourcePools:
     if name not in pools.names:
         raise ApiError(404, f"Pool '{name}' does not exist")
     return pools
+
+
+@in_time
+def seconds_until_firewall_is_loaded(vm_id: int) -> float:
+    """A start does not load a container's rules, and a clone's have only just been written."""
+    name = f"firewall/{vm_id}.fw"
+    if not re.search(r"(?im)^[ \t]*enable:[ \t]*1", _read_pve(name, may_wait=False)):
+        return 0
+    age = max(0, time.time() - os.stat(pve_path(name)).st_mtime)  # the clock may be set back
+    return max(0, FIREWALL_SECONDS - age)
 
 
 GRAPHS = "/var/lib/rrdcached/db"

@@ -375,6 +375,7 @@ LIMITS = {
     "NEEDED_RECORD_SECONDS": 20,
     "QUEUE_SECONDS": 3600,
     "SLOW_SECONDS": 30,
+    "FIREWALL_SECONDS": 12,
     "STATE_SECONDS": 3,
     "HA_SECONDS": 300,
     "CERTIFICATE_SECONDS": 60,
@@ -2784,10 +2785,66 @@ def test_a_clone_reports_each_warning_once_and_inherited_protection(api):
         "a static address, which Proxmox adds": ("192.0.2.9/24", "[IPSET ipfilter-net0]", []),
     },
 )
-def test_a_clone_with_dhcp_warns_of_an_inherited_ip_filter(api, ip, header, warnings):
+def test_a_clone_with_dhcp_warns_of_an_inherited_ip_filter(start, ip, header, warnings):
+    api = start(constants={"FIREWALL_SECONDS": 0})
     api.host.add(104, net0=static_net("192.0.2.4"))
     write_file(api.host.pve / "firewall/104.fw", f"[OPTIONS]\nenable: 1\n\n{header}\n192.0.2.4\n")
     assert_success(change(api, "clone", ip=ip), CLONED, warned(warnings, STARTED_CLONE))
+
+
+FIREWALL = "[OPTIONS]\n\nenable: 1\n"
+
+
+def add_firewall(host, vm_id, text=FIREWALL, age=0):
+    path = host.pve / f"firewall/{vm_id}.fw"
+    write_file(path, text)
+    os.utime(path, (time.time() - age,) * 2)
+
+
+@table(
+    "kind, text, age",
+    {
+        "a clone of a source with old rules": ("clone", FIREWALL, 3600),
+        "a start": ("start", FIREWALL, 0),
+        "written by hand": ("start", "[options]\n  Enable:1 # on\n", 0),
+        "the clock was set back": ("start", FIREWALL, -3600),
+    },
+)
+def test_a_start_waits_for_the_firewall(start, kind, text, age):
+    api = start(constants={"FIREWALL_SECONDS": 1})
+    api.host.add(104)
+    vm_id, began = 105 if kind == "clone" else 104, time.time()
+    add_firewall(api.host, 104, text, age)
+    with api.host.hold("start", vm_id):
+        request = api.background(change, api, kind)
+        api.host.wait_until_held("start", vm_id)
+        assert time.time() >= began + 0.99
+    assert (request.result().status, api.host.is_running(vm_id)) == (200, True)
+
+
+@table(
+    "kind, container, text, age",
+    {
+        "the rules are loaded": ("start", {}, FIREWALL, 3600),
+        "the firewall is off": ("start", {}, "[OPTIONS]\nenable: 0\n# enable: 1\n", 0),
+        "it runs already": ("start", RUNNING, FIREWALL, 0),
+        "a stop": ("stop", RUNNING, FIREWALL, 0),
+    },
+)
+def test_nothing_else_waits_for_the_firewall(start, kind, container, text, age):
+    api = start(constants={"FIREWALL_SECONDS": 3600})
+    api.host.add(104, **container)
+    add_firewall(api.host, 104, text, age)
+    assert (change(api, kind).status, api.host.is_running(104)) == (200, kind == "start")
+
+
+def test_a_start_keeps_its_command_slot_while_it_waits_for_the_firewall(start):
+    api = start(constants={"FIREWALL_SECONDS": 1}, proxmox={"max_commands": 1})
+    api.host.add_many([104, 106])
+    add_firewall(api.host, 104, age=-3600)
+    assert change(api, "start", headers=ASYNC).status == 202
+    assert change(api, "start", 106).status == 200
+    assert api.host.changes() == ["pct start 104", "pct start 106"]
 
 
 def test_a_refused_clone_that_has_only_sorted_the_file_is_nothing_done(api):
