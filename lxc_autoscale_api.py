@@ -129,6 +129,7 @@ HA_SECONDS = 300  # the same, if Proxmox HA has to do it
 CERTIFICATE_SECONDS = 60  # after which the certificate is read again
 HEALTH_SECONDS = 10  # for which the result of a health check is cached
 ID_REUSE_SECONDS = 60  # before the id of a deleted container is given to a clone
+NEW_CLONE_SECONDS = 600  # for a clone to write its inode tables
 REQUEST_SECONDS = 10  # for a request to arrive, and for the TLS handshake
 KEEP_ALIVE_SECONDS = 130  # between two requests; common proxies keep a connection for 120 s
 RESPONSE_SECONDS = 30  # for the client to receive a response
@@ -139,6 +140,7 @@ EXIT_SECONDS = 5  # for the last responses and log lines to be written when the 
 MIB = 1 << 20
 GIB = 1 << 30
 PERCENT = 0.01
+EXT4_OVERHEAD = 2 * PERCENT  # of a disk's size, for its journal and inode tables
 T = TypeVar("T")
 Function = TypeVar("Function", bound=Callable[..., Any])
 JSON = dict[str, Any]  # a JSON object
@@ -718,6 +720,8 @@ def clone(
     if source.runs and full is False:
         raise ApiError(409, f"VM {vm_id} is running, so only a full clone is possible")
     is_linked = source.conf.is_template and not full
+    if is_linked:
+        refuse_unless_linked_clone_fits(change)
     targets = [] if is_linked else refuse_unless_it_fits(change, storage)
     # A copy to ZFS writes no ext4, and fails with an error if it does not fit.
     needs_check = not is_linked and {target.kind for target in targets} != {"zfspool"}
@@ -855,21 +859,44 @@ def refuse_unless_it_fits(change: Change, target_name: str | None) -> list[Stora
                 trim = f"first run this command, and do not interrupt it: pct fstrim {ct.vm_id}"
                 hint = f"; if the source has deleted much data, {trim}"
     for name, size in needs.items():
-        free = fetch_free_space_or_report(ct.node, known[name])
-        if free is None and known[name].kind == "lvmthin":
-            change.warn(f"Could not check with lvs whether the clone fits on storage '{name}'")
-        if free is not None and free <= size:
-            room = f"storage '{name}', which has {in_unit(free, GIB)} GB left"
-            if known[name].kind == "lvmthin":
-                room += "; a copy there needs its data and 2 % of each disk's size"
-            raise ApiError(409, f"VM {ct.vm_id} does not fit on {room}{hint}")
+        is_thin = known[name].kind == "lvmthin"
+        rule = "; a copy there needs its data and 2 % of each disk's size" if is_thin else ""
+        require_room(change, known[name], size, rule + hint)
     return [known[name] for name in needs]
+
+
+def refuse_unless_linked_clone_fits(change: Change) -> None:
+    """On LVM-thin, each linked clone writes its template's missing inode tables after its start."""
+    since = time.time() - NEW_CLONE_SECONDS
+    new_ids = {
+        each.clone_id
+        for each in operations.remembered()
+        if each.vm_id == change.vm_id and (each.ended or 0) > since and not each.did_nothing
+    }
+    others = len(new_ids.intersection(guests()))
+    rule = "; a linked clone needs 2 % of each disk's size"
+    if others:
+        rule += f", and so does each clone of the last ten minutes ({others})"
+    for storage in storages().values():
+        disks = [disk for disk in change.ct.conf.disks.values() if disk.storage == storage.name]
+        if disks and storage.kind == "lvmthin":
+            size = sum(disk.size or 0 for disk in disks) * EXT4_OVERHEAD
+            require_room(change, storage, size * (1 + others), rule)
+
+
+def require_room(change: Change, storage: Storage, size: float, explanation: str) -> None:
+    free = fetch_free_space_or_report(change.node, storage)
+    if free is None and storage.kind == "lvmthin":
+        change.warn(f"Could not check with lvs whether the clone fits on storage '{storage.name}'")
+    if free is not None and free <= size:
+        room = f"storage '{storage.name}', which has {in_unit(free, GIB)} GB left"
+        raise ApiError(409, f"VM {change.vm_id} does not fit on {room}{explanation}")
 
 
 def fetch_copy_size(ct: Container, disk: str, source: Storage, target: Storage) -> float:
     """Return the bytes that a disk's copy takes on a storage. An unknown usage counts as 0."""
     # A new ext4 writes its journal and inode tables, the latter mostly after pct has succeeded.
-    overhead = (ct.conf.size(disk) or 0) * 2 * PERCENT if target.kind == "lvmthin" else 0
+    overhead = (ct.conf.size(disk) or 0) * EXT4_OVERHEAD if target.kind == "lvmthin" else 0
     volume = ct.conf.disks[disk].volume.partition(":")[2]
     if volume.endswith(".subvol"):
         return overhead  # Proxmox reports the usage of the whole file system

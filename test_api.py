@@ -381,6 +381,7 @@ LIMITS = {
     "CERTIFICATE_SECONDS": 60,
     "HEALTH_SECONDS": 10,
     "ID_REUSE_SECONDS": 60,
+    "NEW_CLONE_SECONDS": 600,
     "REQUEST_SECONDS": 10,
     "KEEP_ALIVE_SECONDS": 130,
     "RESPONSE_SECONDS": 30,
@@ -3424,11 +3425,11 @@ def test_a_new_file_system_counts_only_on_the_thin_pool_that_gets_it(api, parame
     assert_fits(api, fits, **parameters)
 
 
-def test_only_a_full_clone_is_checked_for_file_system_overhead(api):
+@pytest.mark.parametrize("full", [True, False])
+def test_a_templates_clone_is_checked_for_file_system_overhead(api, full):
     api.host.add(104, template=1, rootfs="local-lvm:base-104-disk-0,size=1000G")
     api.host.fill_pool("pve/data", 90)
-    assert_fits(api, False, full=True)
-    assert_fits(api, True)
+    assert_fits(api, False, full=full)
 
 
 @table("is_installed", {"zfs fails": True, "zfs cannot be run": False})
@@ -3905,11 +3906,54 @@ def test_a_killed_copy_is_found_at_the_end_of_a_long_warning_that_is_left_out(ap
     assert change(api, "clone").body["error"] == Mentions("may be corrupt", "killed")
 
 
-def test_a_linked_clone_is_not_checked_even_on_a_full_pool(api):
-    api.host.add(104, template=1)
-    api.host.fill_pool("pve/data", 99.99)
+def add_tight_template(host, free_gb, vm_id=104):
+    """Each linked clone of this template needs 2 GB on the thin pool, and none elsewhere."""
+    host.add(
+        vm_id,
+        template=1,
+        rootfs=f"local-lvm:base-{vm_id}-disk-0,size=60G",
+        mp0=f"local-lvm:base-{vm_id}-disk-1,mp=/a,size=40G",
+        mp1=f"local-zfs:basevol-{vm_id}-disk-2,mp=/b,size=900G",
+    )
+    host.fill_pool("pve/data", 99.9 - free_gb)
+
+
+def test_a_linked_clone_needs_room_on_a_thin_pool(api):
+    add_tight_template(api.host, 1.9)
+    error = Mentions("VM 104", "'local-lvm'", "2 %")
+    assert_error(change(api, "clone"), 409, "nothing_done", error=error)
+    assert api.host.changes() == []
+    add_tight_template(api.host, 2.1)
     assert_success(change(api, "clone"), CLONED, STARTED_CLONE)
     assert api.host.calls("dmesg") == []
+
+
+def test_a_linked_clone_leaves_room_for_its_templates_new_clones(start):
+    old = start()
+    add_tight_template(old.host, 4.1)
+    add_tight_template(old.host, 4.1, vm_id=103)
+    old.host.add(109)
+    assert change(old, "clone", new_vm_id=109).body["outcome"] == "nothing_done"
+    assert change(old, "clone", 103, new_vm_id=110).status == 200
+    assert [change(old, "clone", new_vm_id=each).status for each in (105, 106)] == [200, 200]
+    api = restart(start, old)
+    error = Mentions("'local-lvm'", "ten minutes")
+    assert_error(change(api, "clone", new_vm_id=107), 409, "nothing_done", error=error)
+    assert change(api, "destroy", 105).status == 200
+    assert change(api, "clone", new_vm_id=107).status == 200
+
+
+def test_a_linked_clone_leaves_no_room_for_older_clones(start):
+    api = start(constants={"NEW_CLONE_SECONDS": 0})
+    add_tight_template(api.host, 2.1)
+    assert [change(api, "clone", new_vm_id=each).status for each in (105, 106)] == [200, 200]
+
+
+def test_a_linked_clone_on_another_storage_is_not_checked(api):
+    api.host.add(104, template=1, rootfs="local-zfs:basevol-104-disk-0,size=8G")
+    api.host.fill_pool("pve/data", 99.99)
+    assert_success(change(api, "clone"), CLONED, STARTED_CLONE)
+    assert [call.argv[0] for call in api.host.calls()] == ["pct", "pct"]
 
 
 # Read endpoints
