@@ -1140,8 +1140,7 @@ def delete_clone(change: Change, vm_id: int) -> None:
     the container's id but is not in its configuration also stays. On btrfs, freeing the space takes
     5 to 40 s or more.
 
-    A deletion or rollback gets 403 if a container in `containers.protected` would lose data on a
-    shared volume. Other restrictions guard only the container that owns the volume. Equal
+    A deletion or rollback gets 403 if another container would lose data on a shared volume. Equal
     names on two nodes are separate volumes only on LVM-thin, ZFS, btrfs and `local`, and only if
     the storage is not marked `shared`, neither container is migrating, and `pvesm list` shows the
     volume on both nodes. So the daemon must manage and reach both. If a storage plugin's names show
@@ -1832,43 +1831,26 @@ def volumes_at_risk(ct: Container, operation: Operation) -> set[VolumeID]:
     return set()
 
 
-def mounts_to_guard(at_risk: set[VolumeID], operation: Operation) -> list[tuple[Container, str]]:
-    """Return the owners and the protected containers that mount such volumes, with the volumes."""
-    route, protected = operation.route, config.containers.protected
-    owners = {volume.owner for volume in at_risk if volume.owner}
-    mounts = []
-    for vm_id in sorted({*protected, *owners} - {operation.vm_id}):
-        try:
-            other = find(vm_id, on_any_node=True)  # an unmanaged node may share the storage
-        except NoSuchContainer:
-            continue
+def check_shared_volumes(at_risk: set[VolumeID], ct: Container, operation: Operation) -> None:
+    """Refuse a change by which another container would lose data."""
+    fetch_once = cache(fetch_volumes)
+    for other in containers_on(cluster().nodes):  # even an unmanaged node may share the storage
         for key, disk in other.conf.disks.items():
             volume = parse_volume(disk.volume)
-            if volume not in at_risk:
+            if other.vm_id == ct.vm_id or volume not in at_risk:
                 continue
             options = parse_properties(other.conf.values[key])
-            only_reads = BOOLEANS.get(options.get("ro", "").lower())
-            is_harmed = route.effect == "destroys" or not only_reads  # a reader loses no writes
-            if vm_id == volume.owner or (vm_id in protected and is_harmed):
-                mounts.append((other, disk.volume))
-    return mounts
-
-
-def check_shared_volumes(at_risk: set[VolumeID], ct: Container, operation: Operation) -> None:
-    """Apply the restrictions to the other containers that would lose data."""
-    fetch_once = cache(fetch_volumes)
-    for other, name in mounts_to_guard(at_risk, operation):  # all locks are read before any listing
-        try:
-            check_change(operation.route, {"vm_id": other.vm_id})
-            confine(operation.key, operation.route, {"vm_id": other.vm_id})
-        except ApiError as refusal:
+            is_reader = other.vm_id != volume.owner and BOOLEANS.get(options.get("ro", "").lower())
+            if is_reader and operation.route.effect == "rolls_back":
+                continue  # it loses no writes
             try:
-                if fetch_is_separate(parse_volume(name), ct, other, fetch_once):
+                if fetch_is_separate(volume, ct, other, fetch_once):
                     continue
-                harm = f"VM {other.vm_id} would lose data on the shared volume {name}"
+                harm = f"VM {other.vm_id} would lose data on the shared volume {disk.volume}"
             except ApiError as error:
-                harm = f"could not check whether VM {other.vm_id} shares {name}: {error.message}"
-            raise ApiError(refusal.status, f"{refusal.message}; {harm}") from None
+                doubt = f"Could not check whether VM {other.vm_id} shares {disk.volume}"
+                harm = f"{doubt}: {error.message}"
+            raise ApiError(403, harm)
 
 
 def fetch_is_separate(
@@ -4050,14 +4032,14 @@ class NoSuchContainer(ApiError):
         super().__init__(404, message)
 
 
-def _find(vm_id: int, on_any_node: bool = False) -> Container:
+def _find(vm_id: int) -> Container:
     """Return a container with its configuration, or raise NoSuchContainer.
 
     While Proxmox replaces the file, or moves it to another node, it is missing for some
     milliseconds. The list of guests still has the container.
     """
     for _ in attempts(2):
-        nodes = _cluster().nodes if on_any_node else _cluster().managed_nodes()
+        nodes = _cluster().managed_nodes()
         for node in nodes:
             text = read_text(pve_path(f"nodes/{node.name}/lxc/{vm_id}.conf"))
             if text:

@@ -5572,23 +5572,14 @@ def assert_spared(api, response, *facts):
     assert api.host.changes() == []
 
 
-@table(
-    "containers, key, restriction",
-    {
-        "protected": ({"protected": [106]}, KEY, "containers.protected"),
-        "not allowed": ({"allowed": [104]}, KEY, "containers.allowed"),
-        "clone only": ({"clone_only": [106]}, KEY, "containers.clone_only"),
-        "outside the pool": ({}, WEB_KEY, "pool 'web'"),
-        "outside the role's list": ({}, ROLE_KEY, "role_job.vm_ids"),
-    },
-)
-def test_a_rollback_spares_a_restricted_owner(start_with_pools, containers, key, restriction):
-    api = start_with_pools(containers=containers, **role("/snapshot/rollback", vm_ids=[104]))
+@table("key", {"an ordinary key": KEY, "a pool key": WEB_KEY})
+def test_a_rollback_spares_the_owner_even_if_that_only_reads(start_with_pools, key):
+    api = start_with_pools()
     api.host.add_many([104, 106], running=True, ha="started", snapshots=["old"], **READ_ONLY_MOUNT)
-    assert_spared(api, change(api, "rollback", key=key), "VM 106", SHARED, restriction)
+    assert_spared(api, change(api, "rollback", key=key), "VM 106", SHARED)
 
 
-# `own` and `other` are the settings of container `vm_id`, and of the protected container 108.
+# `own` and `other` are the settings of container `vm_id`, and of container 108.
 @table(
     "kind, vm_id, own, other",
     {
@@ -5615,11 +5606,10 @@ def test_a_rollback_spares_a_restricted_owner(start_with_pools, containers, key,
         ),
     },
 )
-def test_a_change_spares_a_protected_borrower(start, kind, vm_id, own, other):
-    api = start(containers={"protected": [101, 108]})
+def test_a_change_spares_a_borrower(api, kind, vm_id, own, other):
     api.host.add(vm_id, running=True, snapshots=["old"], **own)
     api.host.add(108, **other)
-    assert_spared(api, change(api, kind, vm_id), "VM 108", SHARED, "containers.protected")
+    assert_spared(api, change(api, kind, vm_id), "VM 108", SHARED)
 
 
 @table(
@@ -5635,8 +5625,7 @@ def test_a_change_spares_a_protected_borrower(start, kind, vm_id, own, other):
         "deletion, pending removal": ("destroy", MOUNT, "[pve:pending]\ndelete: mp0", 403),
     },
 )
-def test_only_the_volumes_that_pct_would_touch_count(start, kind, current, section, status):
-    api = start(containers={"protected": [108]})
+def test_only_the_volumes_that_pct_would_touch_count(api, kind, current, section, status):
     api.host.add(106, **current)
     api.host.append_to_config(106, section)
     api.host.add(108, **MOUNT)
@@ -5645,45 +5634,38 @@ def test_only_the_volumes_that_pct_would_touch_count(start, kind, current, secti
 
 
 @table(
-    "kind, vm_id, containers, mount",
+    "kind, vm_id, mount",
     {
-        "no restriction": ("rollback", 104, {}, MOUNT),
-        "the owner is allowed": ("rollback", 104, {"allowed": [104, 106]}, MOUNT),
-        "rollback, the borrower is not allowed": ("rollback", 106, {"allowed": [106]}, MOUNT),
-        "deletion, the borrower is not allowed": ("destroy", 106, {"allowed": [106]}, MOUNT),
-        "the borrower only reads": ("rollback", 106, {"protected": [104]}, READ_ONLY_MOUNT),
-        "ro as a word": ("rollback", 106, {"protected": [104]}, {"mp0": f"{SHARED},ro=Yes"}),
-        "the borrower is deleted": ("destroy", 104, {"protected": [106]}, MOUNT),
-        "another kind of change": ("snapshot", 104, {"protected": [106]}, MOUNT),
-        "nobody mounts it": ("destroy", 106, {"protected": [104]}, {"unused0": SHARED}),
-        "a bind mount": ("destroy", 106, {"protected": [104]}, {"mp0": "/srv/106/a,mp=/a"}),
-        "the owner is gone": ("rollback", 104, {"allowed": [104]}, {"mp0": "nas:999/a.raw"}),
-        "a virtual machine": ("rollback", 104, {"protected": [200]}, {"mp0": "nas:200/a.raw"}),
+        "the borrower only reads": ("rollback", 106, READ_ONLY_MOUNT),
+        "ro as a word": ("rollback", 106, {"mp0": f"{SHARED},ro=Yes"}),
+        "the borrower is deleted": ("destroy", 104, MOUNT),
+        "another kind of change": ("snapshot", 104, MOUNT),
+        "nobody mounts it": ("destroy", 106, {"unused0": SHARED}),
+        "a bind mount": ("destroy", 106, {"mp0": "/srv/106/a,mp=/a"}),
+        "the owner is gone": ("rollback", 104, {"mp0": "nas:999/a.raw,ro=1"}),
+        "a virtual machine": ("rollback", 104, {"mp0": "nas:200/a.raw,ro=1"}),
     },
 )
-def test_a_shared_volume_forbids_nothing_else(start, kind, vm_id, containers, mount):
-    api = start(containers=containers)
+def test_a_shared_volume_forbids_nothing_else(api, kind, vm_id, mount):
     api.host.add_many([104, 106], snapshots=["old"], **mount)
     api.host.add_virtual_machine(200)
     assert_success(change(api, kind, vm_id), TEXT)
 
 
-def test_the_owner_of_one_volume_is_only_a_borrower_of_another(start):
-    api = start(containers={"allowed": [106]})
+def test_the_owner_of_one_volume_is_only_a_borrower_of_another(api):
     api.host.add(106, snapshots=["old"], mp1="nas:104/a.raw,mp=/a", **MOUNT)
-    api.host.add(104, **MOUNT)
+    api.host.add(104, **READ_ONLY_MOUNT)
     assert_success(change(api, "rollback", 106), TEXT)
 
 
-def test_a_deletion_may_destroy_a_volume_whose_owner_is_unknown(start):
-    api = start(containers={"protected": [106]})
+def test_a_deletion_may_destroy_a_volume_whose_owner_is_unknown(api):
     api.host.add_many([104, 106], mp0="plugin:data,mp=/data")
     assert_spared(api, change(api, "destroy"), "VM 106", "plugin:data")
 
 
 @pytest.mark.parametrize("mode", ["auto", "off"])
-def test_a_protected_borrower_on_another_node_is_spared(start, mode):
-    api = start(nodes=NODES, containers={"protected": [106]}, proxmox={"cluster": mode})
+def test_a_borrower_on_another_node_is_spared(start, mode):
+    api = start(nodes=NODES, proxmox={"cluster": mode})
     api.host.set_members(offline=["pve3"])
     for vm_id, node in (104, "pve1"), (106, "pve3"):
         api.host.add(vm_id, node=node, mp0="nas:104/data.raw,mp=/data")
@@ -5695,8 +5677,7 @@ def test_a_protected_borrower_on_another_node_is_spared(start, mode):
     "volume",
     {"another name": "local-zfs:subvol-106-disk-2", "another storage": "tank:subvol-106-disk-1"},
 )
-def test_another_volume_of_the_same_owner_is_not_shared(start, kind, volume):
-    api = start(containers={"protected": [108]})
+def test_another_volume_of_the_same_owner_is_not_shared(api, kind, volume):
     api.host.add(106, snapshots=["old"], **MOUNT)
     api.host.add(108, mp0=f"{volume},mp=/data")
     assert_success(change(api, kind, 106), TEXT)
@@ -5720,7 +5701,7 @@ def test_another_volume_of_the_same_owner_is_not_shared(start, kind, volume):
     },
 )
 def test_which_storages_have_separate_volumes_on_each_node(start, storage, section, status):
-    api = start(nodes=NODES, containers={"protected": [106]})
+    api = start(nodes=NODES)
     (api.host.pve / "storage.cfg").write_text(f"{section}\n")
     for vm_id, node in (104, "pve1"), (106, "pve2"):
         api.host.add(vm_id, node=node, mp0=f"{storage}:vm-104-disk-1,mp=/data")
@@ -5731,7 +5712,7 @@ def test_which_storages_have_separate_volumes_on_each_node(start, storage, secti
 
 @table("node, status", {"the same node": ("pve2", 403), "the daemon's node": ("pve1", 200)})
 def test_equal_names_on_a_local_storage_are_one_volume_only_on_one_node(start, node, status):
-    api = start(nodes=NODES, containers={"allowed": [104]})
+    api = start(nodes=NODES)
     api.host.add(104, node="pve2", snapshots=["old"], **MOUNT)
     api.host.add(106, node=node, **MOUNT)
     api.host.add_volume(SHARED, 106, "pve1", "pve2")
@@ -5741,10 +5722,10 @@ def test_equal_names_on_a_local_storage_are_one_volume_only_on_one_node(start, n
 
 @pytest.fixture
 def start_with_far_borrower(start):
-    """Start a daemon on pve1, which has the owner 106. The protected borrower 108 is on pve2."""
+    """Start a daemon on pve1, which has the owner 106. The borrower 108 is on pve2."""
 
     def start_daemon(listed_on=("pve1", "pve2"), **options):
-        api = start(nodes=NODES, containers={"protected": [108, 109]}, **options)
+        api = start(nodes=NODES, **options)
         api.host.add(106, snapshots=["old"], **MOUNT)
         api.host.add(108, node="pve2", **MOUNT)
         api.host.add_volume(SHARED, 106, *listed_on)
@@ -5780,9 +5761,9 @@ def test_one_separate_volume_does_not_excuse_another_borrower(start_with_far_bor
 
 
 def test_no_volumes_are_listed_for_a_request_that_is_allowed_anyway(cluster):
-    cluster.host.add(104, snapshots=["old"], **MOUNT)
-    cluster.host.add(106, node="pve2", **MOUNT)
-    assert_success(change(cluster, "rollback"), TEXT)
+    cluster.host.add(106, snapshots=["old"], **MOUNT)
+    cluster.host.add(104, node="pve2", **READ_ONLY_MOUNT)
+    assert_success(change(cluster, "rollback", 106), TEXT)
     assert cluster.host.calls("pvesm") == []
 
 
@@ -5836,15 +5817,13 @@ def test_a_local_volume_without_an_owner_counts_as_shared(start_with_far_borrowe
 
 
 @pytest.mark.parametrize("volume", ["drbd:pm-1a2b3c4d_106", "truenas:vol-vm-106-disk-1-lun3"])
-def test_a_borrower_of_a_plugins_volume_can_be_deleted_but_not_rolled_back(start, volume):
-    api = start(containers={"protected": [106]})
+def test_a_borrower_of_a_plugins_volume_can_be_deleted_but_not_rolled_back(api, volume):
     api.host.add_many([104, 106], snapshots=["old"], mp0=f"{volume},mp=/data,ro=1")
     assert_spared(api, change(api, "rollback"), "VM 106", volume)
     assert_success(change(api, "destroy"), "Deleted VM 104")
 
 
-def test_shared_volumes_are_checked_when_the_turn_comes(start):
-    api = start(containers={"protected": [104]})
+def test_shared_volumes_are_checked_when_the_turn_comes(api):
     api.host.add(106, **MOUNT)
     with api.host.hold("snapshot", 106):
         assert change(api, "snapshot", 106, headers=ASYNC).status == 202
@@ -5855,20 +5834,19 @@ def test_shared_volumes_are_checked_when_the_turn_comes(start):
     assert api.host.changes() == ["pct snapshot 106 new"]
 
 
-@table("vm_id", {"its own": 106, "a protected container's": 104})
-def test_an_empty_configuration_is_named_as_a_possible_cause(start, vm_id):
-    api = start(containers={"protected": [106]} if vm_id == 104 else {})
+def test_an_empty_configuration_blocks_only_its_own_deletion(api):
     api.host.add_many([104, 106])
     api.host.config_path(106).write_text("")
     error = Mentions("VM 106", "empty", "retry later")
-    assert_error(change(api, "destroy", vm_id), 503, "nothing_done", error=error)
+    assert_error(change(api, "destroy", 106), 503, "nothing_done", error=error)
+    assert_success(change(api, "destroy", 104), "Deleted VM 104")
 
 
-def test_an_unreadable_protected_container_holds_up_a_deletion_but_no_scaling(start):
-    api = start(containers={"protected": [106]})
+def test_an_unreadable_configuration_holds_up_a_deletion_but_no_scaling(api):
     api.host.add_many([104, 106])
-    api.host.config_path(106).unlink()  # the list of guests still has it
-    assert_error(change(api, "destroy"), 503, "nothing_done", error=Mentions("VM 106"))
+    api.host.config_path(106).unlink()
+    api.host.config_path(106).mkdir()
+    assert_error(change(api, "destroy"), 503, "nothing_done", error=Mentions("cannot be read"))
     assert_success(change(api, "set"), TEXT)
 
 

@@ -526,9 +526,10 @@ def pct_clone(options, vm_id, new_id):
     config = source.snapshot(options["snapname"]) if "snapname" in options else source.config
     config = without(config, "#", "snaptime", "parent", "template")
     config["hostname"] = options.get("hostname", config["hostname"])
-    storage, _, volume = config["rootfs"].replace(f"vm-{vm_id}-", f"vm-{new_id}-").partition(":")
-    config["rootfs"] = f"{options.get('storage', storage)}:{volume}"
     for name in config:
+        if name == "rootfs" or name.startswith("mp"):
+            storage, _, volume = config[name].replace(f"-{vm_id}-", f"-{new_id}-").partition(":")
+            config[name] = f"{options.get('storage', storage)}:{volume}"
         if name.startswith("net"):
             config[name] = set_option(config[name], "hwaddr", random_mac())
 
