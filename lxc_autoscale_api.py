@@ -107,8 +107,7 @@ MAX_LOGINS = 6  # SSH logins under way to one node; its sshd drops some beyond 1
 MAX_STATUS_READS = 4  # of one node at once, so that they leave some of the logins for changes
 MAX_LOG_LINES = 20000  # log lines that wait to be written
 MIN_AVAILABLE = 4 << 20  # bytes below which a file system is full; an overflow leaves up to 1 MB
-MIN_ROOM_MB = 5  # a lowered memory limit must leave this for program code; Redis hung with 2 MB
-LOW_ROOM_MB = 20  # a lowered memory limit that leaves less room than this gets a warning
+MIN_ROOM_MB = 20  # that a lowered memory limit must leave; PostgreSQL stalled with 10 MB
 
 FILE_SECONDS = 5  # for Proxmox's files to be read
 REPLACE_SECONDS = 0.2  # for a file that Proxmox replaces to be there again
@@ -333,9 +332,9 @@ def set_memory(change: Change, vm_id: int, memory: int, swap: int | None = None)
     The kernel throttles a container at `memory.high`, which Proxmox sets below the limit by 1/128
     or by 128 MB, whichever is less. The room for program code is `memory.high`, plus the available
     swap, minus the usage without caches. It is at most `memory.high` minus the locked pages
-    (`mlock`), which cannot be swapped out. Lowering a limit gets 409 if that room is below 5 MB,
-    and a warning that the container may hang if it is below 20 MB. The daemon also warns if the
-    container has to swap. A raw line for a limit applies again at the next start.
+    (`mlock`), which cannot be swapped out. Lowering a limit gets 409 if that room is below 20 MB.
+    The daemon warns if the container has to swap. A raw line for a limit applies again at the next
+    start.
     """
     warnings = check_memory_limits(change.ct, memory * MIB, None if swap is None else swap * MIB)
     node_memory = memory_of(change.node)
@@ -357,7 +356,7 @@ def warn_of_raw_lines(change: Change, name: str) -> None:
 
 
 def check_memory_limits(ct: Container, memory: int, swap: int | None) -> list[str]:
-    """Refuse limits that would stall or kill processes, and return warnings if they are tight."""
+    """Refuse limits that would stall or kill processes; return a warning if they need swap."""
     if not ct.runs:
         return []
     names = "max", "swap.max", "current", "swap.current", "stat"
@@ -395,13 +394,10 @@ def check_memory_limits(ct: Container, memory: int, swap: int | None) -> list[st
         harm = "the kernel would stall or kill its processes"
         usable = f"only {high // MIB} MB of that memory are usable, up to memory.high"
         raise ApiError(409, f"{cause}; with {limits}, {harm} ({usable})")
-    risks = []
-    if used > high:
-        excess_mb = math.ceil((used - high) / MIB)
-        risks.append(f"fits only by swapping out at least {excess_mb} MB, which may slow it down")
-    if room_mb < LOW_ROOM_MB:
-        risks.append(f"has only {room_mb} MB left for program code and cached files, and may hang")
-    return [f"VM {ct.vm_id} {risk}" for risk in risks]
+    if used <= high:
+        return []
+    excess = f"at least {math.ceil((used - high) / MIB)} MB"
+    return [f"VM {ct.vm_id} fits only by swapping out {excess}, which may slow it down"]
 
 
 @Endpoint(

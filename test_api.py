@@ -1029,13 +1029,13 @@ def test_setting_more_memory_than_the_node_has_warns(cluster, node, memory, warn
 @table(
     "slab, swapped, limits, parameters, parameter, allowed",
     {
-        "no swap": (0, 0, {"swap": 0}, {}, "memory", 560),
-        "free swap of the host": (0, 0, {"swap": 512}, {}, "memory", 459),
-        "small swap limit": (0, 0, {"swap": 50}, {}, "memory", 509),
-        "swap removed": (0, 0, {"swap": 1024}, {"swap": 0}, "memory", 560),
-        "reclaimable slab": (300, 0, {"swap": 0}, {}, "memory", 258),
-        "less swap than is in use": (0, 400, {"memory": 600}, {"memory": 600}, "swap", 360),
-        "swap in use and free swap": (0, 400, {"swap": 512}, {}, "memory", 459),
+        "no swap": (0, 0, {"swap": 0}, {}, "memory", 575),
+        "free swap of the host": (0, 0, {"swap": 512}, {}, "memory", 474),
+        "small swap limit": (0, 0, {"swap": 50}, {}, "memory", 525),
+        "swap removed": (0, 0, {"swap": 1024}, {"swap": 0}, "memory", 575),
+        "reclaimable slab": (300, 0, {"swap": 0}, {}, "memory", 273),
+        "less swap than is in use": (0, 400, {"memory": 600}, {"memory": 600}, "swap", 375),
+        "swap in use and free swap": (0, 400, {"swap": 512}, {}, "memory", 474),
     },
 )
 def test_memory_is_not_set_below_what_is_in_use(
@@ -1113,35 +1113,35 @@ def test_memory_is_compared_with_the_limit_in_force(cluster, node, in_force, par
 def test_the_usage_must_leave_room_below_memory_high(api, memory, high):
     api.host.set_meminfo(MemTotal=65536)
     api.host.add(104, running=True, memory=65536, swap=0)
-    set_cgroup(api.host, current=(high - 5) * MIB + 4096, stat="file 0", swap_current=0)
+    set_cgroup(api.host, current=(high - 20) * MIB + 4096, stat="file 0", swap_current=0)
     error = Mentions(
-        f"with {memory} MB", "stall", f"only {high} MB", "memory.high", "reserve of 5 MB"
+        f"with {memory} MB", "stall", f"only {high} MB", "memory.high", "reserve of 20 MB"
     )
     assert_error(change(api, "memory", memory=memory), 409, "nothing_done", error=error)
-    set_cgroup(api.host, current=(high - 5) * MIB)
+    set_cgroup(api.host, current=(high - 20) * MIB)
     response = change(api, "memory", memory=memory)
-    data = warned([Mentions("only 5 MB left", "may hang")])
-    assert_success(response, f"Memory set to {memory} MB for VM 104", data)
+    assert_success(response, f"Memory set to {memory} MB for VM 104")
 
 
 # The new limit is 1,024 MB, so memory.high is 1,016 MB.
 @on_both_nodes
 @table(
-    "memory, swap, used, warnings",
+    "memory, swap, used, status",
     {
-        "20 MB are left": (2048, 0, 996, []),
-        "19 MB are left": (2048, 0, 997, ["only 19 MB left"]),
-        "swap makes room": (2048, 50, 1015, []),
-        "swap is nearly used up too": (2048, 50, 1056, ["at least 40 MB", "only 10 MB left"]),
-        "the limit stays": (1024, 0, 1015, []),
-        "the limit is raised": (1023, 0, 1015, []),
+        "20 MB are left": (2048, 0, 996, 200),
+        "19 MB are left": (2048, 0, 997, 409),
+        "swap makes room": (2048, 50, 1015, 200),
+        "swap is nearly used up too": (2048, 50, 1056, 409),
+        "the limit stays": (1024, 0, 1015, 200),
+        "the limit is raised": (1023, 0, 1015, 200),
     },
 )
-def test_a_lowering_that_leaves_little_room_warns(cluster, node, memory, swap, used, warnings):
+def test_a_lowering_that_leaves_little_room_is_refused(cluster, node, memory, swap, used, status):
     cluster.host.add(104, node=node, running=True, memory=memory, swap=swap)
     set_cgroup(cluster.host, current=used * MIB, stat="file 0", swap_current=0)
-    data = warned([Mentions(text) for text in warnings])
-    assert_success(change(cluster, "memory"), "Memory set to 1024 MB for VM 104", data)
+    response = change(cluster, "memory")
+    assert (response.status, response.body.get("data")) == (status, None)
+    assert bool(cluster.host.changes(node)) == (status == 200)
 
 
 @on_both_nodes
@@ -1179,20 +1179,17 @@ def test_locked_pages_are_neither_dropped_nor_swapped(api):
     stat = f"file {500 * MIB}\nactive_file {20 * MIB}\nunevictable {480 * MIB}"
     set_cgroup(api.host, stat=stat, swap_current=0)
     error = Mentions("locked 480 MB")
-    assert_error(change(api, "memory", memory=488), 409, "nothing_done", error=error)
+    assert_error(change(api, "memory", memory=503), 409, "nothing_done", error=error)
     assert_error(change(api, "memory", memory=584, swap=0), 409, "nothing_done")
-    assert change(api, "memory", memory=489).status == 200
+    assert change(api, "memory", memory=504).status == 200
 
 
 # The new limit is 1,024 MB, so memory.high is 1,016 MB.
-@table(
-    "locked, warnings",
-    {"20 MB are left": (996, []), "19 MB are left": (997, [Mentions("19 MB left", "may hang")])},
-)
-def test_locked_pages_that_leave_little_room_warn_despite_free_swap(api, locked, warnings):
+@table("locked, status", {"20 MB are left": (996, 200), "19 MB are left": (997, 409)})
+def test_locked_pages_must_leave_room_despite_free_swap(api, locked, status):
     api.host.add(104, running=True)
     set_cgroup(api.host, current=locked * MIB, stat=f"unevictable {locked * MIB}", swap_current=0)
-    assert_success(change(api, "memory"), "Memory set to 1024 MB for VM 104", warned(warnings))
+    assert change(api, "memory").status == status
 
 
 @table("swappiness, status", {"0": (0, 409), "1": (1, 200)})
@@ -9460,9 +9457,8 @@ def test_pct_that_is_killed_on_another_node_is_unknown(cluster):
 
 def test_memory_in_use_is_checked_on_another_node(cluster):
     cluster.host.add(104, node="pve2", running=True, swap=0)
-    assert_error(change(cluster, "memory", memory=566), 409, "nothing_done")
-    data = warned([Mentions("only 5 MB left", "may hang")])
-    assert_success(change(cluster, "memory", memory=567), "Memory set to 567 MB for VM 104", data)
+    assert_error(change(cluster, "memory", memory=581), 409, "nothing_done")
+    assert_success(change(cluster, "memory", memory=582), "Memory set to 582 MB for VM 104")
 
 
 @table(
