@@ -1207,7 +1207,7 @@ def shut_down_container(change: Change, vm_id: int, timeout: int = 60) -> None:
 
 
 @Endpoint("POST", "/power/reboot", "Rebooted VM {vm_id}")
-def reboot_container(change: Change, vm_id: int, timeout: int = 60) -> None:
+def reboot_container(change: Change, vm_id: int, timeout: int = 300) -> None:
     """Reboot a container, with a hard stop if it is still running after the timeout.
 
     `pct` does not report that hard stop. So every successful reboot that takes at least `timeout`
@@ -5243,7 +5243,7 @@ PARAMETERS = {
     "ip": ip_string(DHCP_OR_CIDR, 50, "dhcp or an address in CIDR notation, such as 192.0.2.5/24"),
     "gateway": ip_string("[0-9A-Fa-f:.]+", 45, "an IP address, such as 192.0.2.1"),
     "storage": string("[A-Za-z][A-Za-z0-9._-]+", 100, "a storage id, such as local-lvm"),
-    "timeout": integer(1, 3600, "seconds; default: 60"),
+    "timeout": integer(1, 3600, "seconds; default: 60, for a reboot 300"),
     "node_name": string(NAME, 50, "1 to 50 letters, digits, - or _, not starting with -"),
     "id": string("[0-9A-Fa-f]{16}", 16, "16 hexadecimal digits"),
     "pool": string(POOL, 300, "the name of a resource pool, such as web or web/blue"),

@@ -595,7 +595,11 @@ CASES = {
         ["ha-manager crm-command stop ct:104 7"],
         "Shut down VM 104", False,
     ),
-    "reboot": Case("reboot", {}, RUNNING, ["pct reboot 104 --timeout 60"], "Rebooted VM 104", True),
+    "reboot": Case(
+        "reboot", {}, RUNNING,
+        ["pct reboot 104 --timeout 300"],
+        "Rebooted VM 104", True,
+    ),
     "reboot under HA with a timeout": Case(
         "reboot", {"timeout": 70}, RUNNING_UNDER_HA,
         ["pct reboot 104 --timeout 70"],
@@ -662,7 +666,7 @@ def test_an_endpoint_declares_the_effect_of_its_commands(start, path):
     {
         "stop while locked": ("stop", {**RUNNING, "lock": "backup"}, ["pct stop 104"], "backup"),
         "reboot while locked": ("reboot", {**RUNNING, "lock": "backup"}, [], "backup"),
-        "reboot while stopped": ("reboot", {}, ["pct reboot 104 --timeout 60"], "not running"),
+        "reboot while stopped": ("reboot", {}, ["pct reboot 104 --timeout 300"], "not running"),
     },
 )
 def test_the_containers_state_can_forbid_a_change(cluster, node, kind, container, commands, fact):
@@ -683,7 +687,7 @@ def test_a_lock_that_arrives_after_the_check_leaves_a_reboot_incomplete(cluster,
         host.append_to_config(104, "lock: backup")
     error, details = "startup for container '104' failed", Mentions("stopped", "locked (backup)")
     assert_error(request.result(), 500, "incomplete", error=error, details=details)
-    assert host.changes(node) == ["pct reboot 104 --timeout 60"]
+    assert host.changes(node) == ["pct reboot 104 --timeout 300"]
     assert (host.is_running(104), host.config(104)["lock"]) == (False, "backup")
 
 
@@ -7180,7 +7184,7 @@ def test_a_request_that_cannot_succeed_never_reaches_ha(api, container, kind, st
 
 @table(
     "vm_id, status, commands",
-    {"this container": (104, 409, []), "another": (1040, 200, ["pct reboot 104 --timeout 60"])},
+    {"this container": (104, 409, []), "another": (1040, 200, ["pct reboot 104 --timeout 300"])},
 )
 def test_a_stop_that_waits_for_the_ha_manager_forbids_a_reboot(api, vm_id, status, commands):
     api.host.add(104, **RUNNING_UNDER_HA)
