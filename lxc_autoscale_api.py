@@ -3767,7 +3767,7 @@ def parse_container_report(columns: list[str]) -> ContainerReport:
         cpu_share=share,
         memory_used=int_column(memory_used) or None,  # it is 0 without the memory controller
         disk_size=int_column(disk_size),
-        disk_used=int_column(disk_used),
+        disk_used=int_column(disk_used) or None,  # it is 0 if Proxmox's df has timed out
         disk_read=int_column(disk_read),
         disk_write=int_column(disk_write),
         network_in=int_column(network_in),

@@ -10070,7 +10070,6 @@ def test_metrics_that_only_a_report_has_are_absent_without_one(api):
     "running, size, used, exported",
     {
         "smaller than its disk": (True, 5 * GIB, 4 * GIB, [5 * GIB]),
-        "empty": (True, 5 * GIB, 0, [5 * GIB]),
         "Proxmox's df has timed out": (True, 0, 0, []),
         "no usage": (True, 5 * GIB, "U", []),
         "stopped": (False, 8 * GIB, 0, []),
@@ -10082,6 +10081,14 @@ def test_the_file_system_has_a_size_beside_the_configured_one(api, running, size
     api.host.report_container(104, status=status, maxdisk=size, disk=used)
     assert list(samples_of(api, "container_filesystem_size_bytes").values()) == exported
     assert list(samples_of(api, "container_disk_size_bytes").values()) == [8 * GIB]
+
+
+def test_the_disk_usage_is_unknown_if_proxmoxs_df_has_timed_out(api):
+    api.host.add(104, running=True)
+    api.host.report_container(104, status="running", maxdisk=0, disk=0)
+    assert get_data(api, "/resource/vm/status?vm_id=104")["disk_used"] is None
+    assert get_data(api, "/resource/vm/list")[0]["disk_used"] is None
+    assert samples_of(api, "container_disk_usage_bytes") == {}
 
 
 def test_the_metrics_of_a_stopped_container_and_a_template(api):
