@@ -12,7 +12,7 @@ that starts a process, changes a container or writes a file other than a log is 
     endpoints        what is done to a container (called a "VM" in responses)
     Change           the commands of one request, and what they left behind
     OperationQueue   when a change begins, and who waits for it
-    Records          the operations in $STATE_DIRECTORY, which outlive the process
+    Records          the operations in /var/lib/lxc_autoscale_api, which outlive the process
     outcome_of       what became of a change that failed
     execute          the only place that starts a process
 
@@ -2150,9 +2150,10 @@ def overdue(operation: Operation, blockers: list[Operation], is_same_container: 
 
 # The records of operations, which outlive the process
 #
-# Each operation has a file ID.jsonl in $STATE_DIRECTORY, and appends its whole state as a line of
-# JSON whenever that changes. The format is released: later versions may only add fields.
+# Each operation has a file ID.jsonl, and appends its whole state as a line of JSON whenever that
+# changes. The format is released: later versions may only add fields.
 
+RECORDS = "/var/lib/lxc_autoscale_api"  # their directory, unless $STATE_DIRECTORY names another
 RECORDED: dict[str, type | tuple[type, ...]] = {
     "id": str,
     "parameters": dict,
@@ -2200,22 +2201,25 @@ class Records:
     """
 
     def __init__(self) -> None:
-        self.directory = ""  # without one, nothing is recorded
+        self.directory = RECORDS
         self.writer = ThreadPoolExecutor(1, "records")
         self.behind_since = math.inf  # when the job that is being written was submitted
 
     def path(self, operation: Operation) -> str:
         return f"{self.directory}/{operation.id}.jsonl"
 
-    def load(self, directory: str) -> list[Operation]:
-        """Use a directory from now on, and return the operations that are recorded there."""
-        self.directory = directory
-        try:  # this also starts the writer's thread, which could fail later
-            names = self.writer.submit(os.listdir, directory).result() if directory else []
+    def load(self) -> list[Operation]:
+        """Choose the directory, and return the operations that are recorded there."""
+        self.directory = os.environ.get("STATE_DIRECTORY") or RECORDS
+        try:
+            os.makedirs(self.directory, 0o700, exist_ok=True)
+            # This also starts the writer's thread, which could fail later.
+            names = self.writer.submit(os.listdir, self.directory).result()
         except OSError as error:
-            log.error("%s cannot be read: %s", directory, error.strerror)
+            way_out = "repair it, or set STATE_DIRECTORY"
+            log.error("%s cannot be used: %s; %s", self.directory, error.strerror, way_out)
             return []
-        paths = [f"{directory}/{name}" for name in names if name.endswith(".jsonl")]
+        paths = [f"{self.directory}/{name}" for name in names if name.endswith(".jsonl")]
         for path in paths:
             with suppress(OSError):
                 if not os.path.getsize(path):  # the disk was full
@@ -2256,8 +2260,7 @@ class Records:
         def job(submitted: float) -> bool:
             self.behind_since = submitted
             try:
-                if self.directory:
-                    write(*arguments)
+                write(*arguments)
                 return True
             except OSError as error:
                 log.error("%s cannot be written: %s", arguments[0], error.strerror)
@@ -6808,7 +6811,7 @@ def serve(path: str) -> int:
         )
         return 1
     # The previous process has written its records before it gave up the port.
-    operations.start(records.load(os.environ.get("STATE_DIRECTORY", "")))
+    operations.start(records.load())
     logs = main_log, access_log, error_log, journal
     in_background(server.serve_forever, TICK_SECONDS)
     in_background(renew_certificate)

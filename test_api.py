@@ -136,6 +136,7 @@ def start(fork_server, hosts_directory):
             "UNIX_SOCKETS": str(host.directory / "unix"),
             "BACKUP_LOGS": str(host.directory / "vzdump"),
             "GRAPHS": str(host.directory / "graphs"),
+            "RECORDS": str(host.directory / "default-records"),
             "POLL_SECONDS": 0.02,
             "TICK_SECONDS": 0.02,
             "REPORT_SECONDS": REPORT_SECONDS,
@@ -176,7 +177,11 @@ def cli(tmp_path):
     """Run the released file with command-line options. Credentials are in `tmp_path`."""
 
     def run_module(*options):
-        environment = {"PATH": "/none", "CREDENTIALS_DIRECTORY": str(tmp_path)}
+        environment = {
+            "PATH": "/none",
+            "CREDENTIALS_DIRECTORY": str(tmp_path),
+            "STATE_DIRECTORY": str(tmp_path / "records"),
+        }
         return run([*RELEASED, *options], env=environment)
 
     return run_module
@@ -393,6 +398,7 @@ LIMITS = {
     "UNIX_SOCKETS": "/proc/net/unix",
     "BACKUP_LOGS": "/var/log/vzdump",
     "GRAPHS": "/var/lib/rrdcached/db",
+    "RECORDS": "/var/lib/lxc_autoscale_api",
 }
 
 
@@ -8578,12 +8584,23 @@ def test_records_are_private_and_contain_no_keys(start):
     assert len(old.host.changes()) == 1
 
 
-def test_without_a_state_directory_operations_are_only_in_memory(start):
+def test_without_a_state_directory_the_records_go_to_a_private_default(start):
     old = start(environment={"STATE_DIRECTORY": ""})
     old.host.add(104)
-    assert [change(old, "resize", headers=ONCE).status for _ in range(2)] == [200, 200]
-    assert (len(old.host.changes()), os.listdir(old.host.records)) == (1, [])
-    assert (old.stop(), old.log("error_log")) == (0, "")
+    assert_success(change(old, "resize", headers=ONCE), GROWN)
+    api = restart(start, old, environment={"STATE_DIRECTORY": ""})
+    assert_success(change(api, "resize", headers=ONCE), GROWN)
+    assert api.host.changes() == ["pct resize 104 rootfs +5G"]
+    assert (api.host.directory / "default-records").stat().st_mode & 0o777 == 0o700
+
+
+def test_a_directory_that_cannot_be_created_refuses_only_changes_with_a_key(start):
+    api = start(environment={"STATE_DIRECTORY": "/dev/null/records"})
+    api.host.add(104)
+    assert_error(change(api, "resize", headers=ONCE), 503, "nothing_done")
+    assert_success(change(api, "resize"), GROWN)
+    api.stop()
+    assert api.log("error_log") == Mentions("/dev/null/records", "STATE_DIRECTORY")
 
 
 def test_only_changes_without_a_key_go_on_if_the_state_directory_cannot_be_written(start):

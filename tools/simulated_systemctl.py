@@ -56,6 +56,7 @@ def start(root, directory):
             "PATH": directory,
             "NOTIFY_SOCKET": f"@{name}",
             "CREDENTIALS_DIRECTORY": credentials,
+            "STATE_DIRECTORY": f"{directory}/records",
         }
         with open(f"{directory}/journal", "a") as journal:
             daemon = subprocess.Popen(
