@@ -3073,11 +3073,6 @@ def list_containers(tag: str = "", pool: str = "") -> Success[list[ContainerJSON
 
     The fields are those of the status. Usage is from reports up to 10 s old, which lack
     `swap_used`, `memory_shared`, the figures of `mountpoints` and, before VE 9, `pressure`.
-
-    What looks like a filter but is none gets 400: `vmid`, `state`, a field, or a name that
-    begins with `pool` or `tag`, all case-insensitive. So does `container_id`, another endpoint's
-    parameter with a value in the query, and a `tag` or `pool` that is only in the body. Other names
-    are ignored. So is an empty string or list in a body, except as `tag` or `pool`.
     """
     pools = require_pool(pool).by_id if pool else pools_to_show()
     containers = [
@@ -5263,20 +5258,8 @@ ALIASES = {
 
 def sent_parameters(route: Endpoint, request: Request) -> list[tuple[str, Any]]:
     """Return the names and values in a request's query and body, repeated names included."""
-    if request.path in OPEN_PATHS:
-        return []  # monitors and browsers add all sorts of queries
-    is_list = route.path == "/resource/vm/list"
-    if is_list or not route.parameters:
-        in_query = parse_qsl(request.query, keep_blank_values=True)
-        if is_list and request.body and not filters_in_body(request.body) <= set(in_query):
-            raise ApiError(400, "The only filters are tag and pool, in the query and not the body")
-        # These ignore a name, unless it looks like a filter or is another endpoint's parameter.
-        mistakes = {*PARAMETERS, *ALIASES} - {"tag", "pool"}
-        return [
-            (name, text)
-            for name, text in in_query
-            if (is_list and looks_like_a_filter(name)) or (text and name in mistakes)
-        ]
+    if not route.parameters:
+        return []  # monitors and browsers add all sorts of things
     try:
         pairs = parse_qsl(
             request.query, keep_blank_values=True, errors="strict", max_num_fields=100
@@ -5286,33 +5269,11 @@ def sent_parameters(route: Endpoint, request: Request) -> list[tuple[str, Any]]:
     query = [(name, value) for name, value in pairs if name != "api_key"]
     if route.method == "POST" and query:
         raise ApiError(400, "Send the parameters of a POST as JSON in the body, not in the query")
-    # Some clients send one of these with a DELETE that has its parameters in the query.
-    has_body = (request.body or b"").strip() not in (b"", b"null", b'""', b"[]")
-    if route.method == "POST" or (route.method == "DELETE" and has_body):
+    # Some clients send one of these with a request that has its parameters in the query.
+    has_body = (request.body or b"").strip() not in (b"", b"null", b'""', b"[]", b"{}")
+    if route.method == "POST" or has_body:
         return [*query, *parse_json_body(request)]
     return query
-
-
-def looks_like_a_filter(name: str) -> bool:
-    """If the list ignored such a name, a script would go on to act on every container."""
-    name = name.lower()
-    likely_names = (*ContainerJSON.__annotations__, "vmid", "state")
-    return name.startswith(("pool", "tag")) or name in likely_names
-
-
-def filters_in_body(body: bytes) -> set[tuple[str, str]]:
-    """Return what looks like a filter in a JSON object or a form, as a query would have it."""
-    try:
-        items = dict(json.loads(body)).items()
-        pairs = [(str(name), str(value)) for name, value in items if value is not None]
-    except (ValueError, TypeError, RecursionError):
-        pairs = parse_qsl(body.decode(errors="replace"), keep_blank_values=True)
-    return {
-        (name, text)
-        for name, text in pairs
-        if looks_like_a_filter(ALIASES.get(name, name))
-        if name in ("tag", "pool") or text not in ("", "[]")  # an empty string or list
-    }
 
 
 JSON_HINT = 'the body must be an object such as {"vm_id": 104}'
@@ -5597,12 +5558,10 @@ CHANGE_HEADERS = {
     "Prefer": "With respond-async, the response is 202 as soon as the request is valid.",
     "Idempotency-Key": "A unique string. A retry at the same daemon gets the first result.",
 }
-OVERVIEW = """An unknown parameter is an error, but the list of containers has its own rule (see
-there), and `/`, `/health/check` and `/metrics` ignore every query. Other endpoints without
-parameters ignore unknown names, `tag` and `pool`, but refuse the parameters of other endpoints.
+OVERVIEW = """An unknown parameter is an error. Endpoints without parameters ignore query and body.
 
-An optional parameter that is null counts as not sent. Integers and booleans may be strings. A
-DELETE may have its parameters in a JSON body. HEAD and OPTIONS work too. `lxc_id` and
+An optional parameter that is null counts as not sent. Integers and booleans may be strings. A GET
+or DELETE may have its parameters in a JSON body. HEAD and OPTIONS work too. `lxc_id` and
 `container_id` stand for `vm_id`, `new_lxc_id` for `new_vm_id`, and `new_lxc_name` and `hostname`
 for `new_vm_name`, in which _ becomes -.
 

@@ -4505,7 +4505,8 @@ def test_a_delete_takes_parameters_from_query_and_body(api, query, body, status)
         "a list of an empty list": (b"[[]]", JSON, 400),
         "another string": (b'"a"', JSON, 400),
         "false": (b"false", JSON, 400),
-        "an object as text": (b"{}", "text/plain", 415),
+        "empty object as text": (b"{}", "text/plain", 200),
+        "another object as text": (b'{"vm_id": 104}', "text/plain", 415),
     },
 )
 def test_a_delete_with_a_query_may_have_a_body_that_says_nothing(api, body, content_type, status):
@@ -4523,7 +4524,8 @@ def test_a_delete_with_a_query_may_have_a_body_that_says_nothing(api, body, cont
         ("/resource/vm/config?vm_id=%3104", 200),
         ("/routes?x=1", 200),
         ("/resource/vm/list?vm_id=104", 400),
-        ("/resource/vm/list?_=1766&%ff", 200),
+        ("/resource/vm/list?_=1766", 400),
+        ("/resource/cluster/status?vm_id=104&%ff", 200),
         ("/metrics?x=1&vm_id=104", 200),
         ("/health/check?x=1&x=%ff", 200),
     ],
@@ -5329,70 +5331,49 @@ def test_a_clone_gets_no_id_that_a_pool_still_lists(pools):
     assert change(pools, "clone", 107, new_vm_id=100, pool="web").status == 200
 
 
-def test_the_list_is_filtered_and_refuses_what_only_looks_like_a_filter(pools):
+def test_the_list_is_filtered_and_refuses_other_names(pools):
     pools.host.add(104, tags="prod;www")
-    everything = [104, 106, 107, 108, 109]
     expected = {
         "tag=www": [104],
         "tag=ww": [],
         "pool=web%2Fblue": [108],
-        "pool=db&tag=prod&_=1766": [106],
+        "pool=db&tag=prod": [106],
         "pool=db&tag=www": [],
         "pool=none": 404,
+        f"api_key={KEY}": [104, 106, 107, 108, 109],
         **dict.fromkeys(["tag=", "tag", "pool=", "tag=a,b", "tag=www&tag=prod"], 400),
-        **dict.fromkeys(["tags=www", "name=", "status=running", "node=pve", "cores=2"], 400),
-        **dict.fromkeys(["pools=web", "Tag=www", "POOL=db", "pool_name=db", "poolid=db"], 400),
-        **dict.fromkeys(["vmid=104", "VMID=104", "Status=running", "VM_ID=104", "Name="], 400),
-        **dict.fromkeys(["tag[]=www", "pool=db&Tags=", "state=stopped", "State=running"], 400),
-        **dict.fromkeys(["page=1", "snapshot_name=", f"api_key={KEY}"], everything),
-        **dict.fromkeys(["stage=1", "spool=1", "_=1766755200"], everything),
+        **dict.fromkeys(["tga=www", "Tag=www", "status=running", "page=1", "pool=db&name="], 400),
     }
     assert {query: listed(pools, query) for query in expected} == expected
-    for path in ("/routes?tag=x", "/openapi.json?pool=x", "/resource/cluster/status?name=x"):
-        assert pools.get(path).status == 200
 
 
 @table(
-    "query, body, expected",
+    "query, body, content_type, expected",
     {
-        "tag": ("", {"tag": "www"}, 400),
-        "pool": ("", {"page": 1, "pool": "db"}, 400),
-        "an empty tag": ("", {"tag": ""}, 400),
-        "a list of tags": ("", {"tag": ["www"]}, 400),
-        "a byte order mark": ("", b'\xef\xbb\xbf{"tag": "www"}', 400),
-        "a form": ("", b"page=1&tag=www", 400),
-        "a form with an empty tag": ("", b"tag=", 400),
-        "another filter in the query": ("tag=www", {"pool": "db"}, 400),
-        "another value in the query": ("tag=www", {"tag": "prod"}, 400),
-        "the same filter in the query": ("tag=www", {"tag": "www"}, [104]),
-        "null": ("", {"tag": None, "pool": None}, [104, 106]),
-        "a number that the query has too": ("tag=2024", {"tag": 2024}, [104]),
-        "a field": ("", {"status": "running"}, 400),
-        "a field beside a filter": ("tag=www", {"tag": "www", "vm_id": 104}, 400),
-        "a misspelt filter": ("", {"Tags": ["www"]}, 400),
-        "another name of a field": ("", {"container_id": 104}, 400),
-        "a field that is false": ("", {"template": False}, 400),
-        "an empty list as pool": ("", {"pool": []}, 400),
-        "other endpoints' parameters": ("", {"timeout": 30, "full": False}, [104, 106]),
-        "empty fields": ("", {"tags": [], "status": "", "Pool": ""}, [104, 106]),
-        "an empty field in a form": ("tag=www", b"status=&timeout=30", [104]),
-        "a field in a form": ("", b"state=stopped", 400),
-        "other names": ("", {"page": "tag", "snapshot_name": "", "status": None}, [104, 106]),
-        "an empty object": ("", {}, [104, 106]),
-        "no object": ("", b"null", [104, 106]),
-        "no text": ("", b"\xff\x00\x80", [104, 106]),
-        "deep nesting": ("", b"[" * 60000, [104, 106]),
+        "a filter": ("", {"tag": "www"}, JSON, [104]),
+        "the same filter in the query": ("tag=www", {"tag": "www"}, JSON, [104]),
+        "another value in the query": ("tag=www", {"tag": "prod"}, JSON, 400),
+        "a misspelt filter": ("", {"tga": "www"}, JSON, 400),
+        "null as a filter": ("", {"tag": None, "pool": None}, JSON, [104, 106]),
+        "a form": ("", b"tag=www", "application/x-www-form-urlencoded", 415),
+        "an empty object": ("tag=www", b"{}", "text/plain", [104]),
+        "no object": ("", b"null", "text/plain", [104, 106]),
     },
 )
-def test_the_list_refuses_a_filter_in_the_body_and_ignores_the_rest(api, query, body, expected):
-    api.host.add(104, tags="www;2024")
+def test_a_get_takes_parameters_from_its_body(api, query, body, content_type, expected):
+    api.host.add(104, tags="www")
     api.host.add(106)
-    form = {"Content-Type": "application/x-www-form-urlencoded"}  # as curl -d sends any body
-    response = api.request("GET", f"/resource/vm/list?{query}", body, headers=form)
-    if expected == 400:
-        assert_error(response, 400, error=Mentions("query", "body"))
+    headers = {"Content-Type": content_type}
+    response = api.request("GET", f"/resource/vm/list?{query}", body, headers=headers)
+    if isinstance(expected, int):
+        assert_error(response, expected)
     else:
         assert [row["vm_id"] for row in response.body["data"]] == expected
+
+
+@pytest.mark.parametrize("path", ["/metrics", "/routes", "/resource/cluster/status"])
+def test_an_endpoint_without_parameters_ignores_a_body(api, path):
+    assert api.request("GET", path, b"\xff vm_id=104").status == 200
 
 
 def test_pool_keys_are_redacted(pools):
@@ -12599,8 +12580,6 @@ def test_openapi_has_what_the_manual_leaves_to_it(openapi):
     assert openapi["info"]["description"] == Mentions(*module.ALIASES, 409, 504, "pool key")
     status = openapi["paths"]["/resource/vm/status"]["get"]
     assert status["description"] == Matches(r"(?s)- `cores`.*\n- `addresses`.*")
-    the_list = openapi["paths"]["/resource/vm/list"]["get"]
-    assert the_list["description"] == Mentions("begins with `pool` or `tag`", 400, "ignored")
 
 
 def test_every_openapi_reference_resolves(api):
@@ -14231,7 +14210,8 @@ def test_the_manual_acts_only_on_containers_with_the_tag(api, tmp_path, name, ta
     (script,) = recipe("status", "Containers with a tag")
     script = fill_in(script, web=tag).replace("tag=$tag", f"{name}=$tag")
     result = run_in_shell(api, tmp_path, definitions() + script)
-    assert (re.findall(r"for VM (\d+)", result.stdout), result.stderr) == (["104", "107"], "")
+    expected = (["104", "107"], "") if name == "tag" else ([], Mentions("Unknown parameter 'tga'"))
+    assert (re.findall(r"for VM (\d+)", result.stdout), result.stderr) == expected
 
 
 @needs("openssl")
