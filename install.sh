@@ -2,7 +2,6 @@
 # Install lxc_autoscale_api on a Proxmox VE host, upgrade it, or remove it. Run it as root.
 #
 #   (no option)    install or upgrade, and start the service
-#   --tls          the same, and show how to enable TLS in an older configuration
 #   --uninstall    remove the service, but keep its configuration, records and logs
 #   --purge        remove the service, its configuration, API key, records and logs
 #   --help         print this help
@@ -31,7 +30,7 @@ CERTIFICATE=$PVE_DIR/local/pve-ssl      # this node's own, .pem and .key
 # Advice names the host and the quoted full path, because people follow it after ssh has ended.
 HOST=$(hostname)
 INSTALL="sh '$(printf %s "$SOURCE/${0##*/}" | sed "s/'/'\\\\''/g")'"
-USAGE="usage on $HOST: $INSTALL [--tls | --uninstall | --purge | --help]"
+USAGE="usage on $HOST: $INSTALL [--uninstall | --purge | --help]"
 RESTART="$NAME.py --check-config && systemctl restart $NAME"
 
 fail() { printf 'install.sh: %s\n' "$*" >&2; exit 1; }
@@ -70,7 +69,7 @@ restore_previous_version() {
 }
 
 case "$#$*" in
-0 | 1--tls | 1--uninstall | 1--purge) ;;
+0 | 1--uninstall | 1--purge) ;;
 1--help | 1-h) printf '%s\n\n' "$USAGE"; exec sed -n '2,/^$/s/^# \{0,1\}//p' "$0" ;;
 *) refuse "$USAGE" ;;
 esac
@@ -167,18 +166,13 @@ node=$({ getent ahostsv4 "$HOST" || getent ahostsv6 "$HOST" || true; echo "$HOST
     awk '$1 !~ /^(127|::|fe80)/ {print ($1 ~ /:/ ? "[" $1 "]" : $1); exit}')
 if exists "$SETTINGS"; then
     echo "Kept $SETTINGS."
-    [ "${1:-}" != --tls ] || grep -q '^ *tls_certificate:.*/' "$SETTINGS" ||
-        echo "To enable TLS on $HOST, set these two settings in the section server, replacing their old lines:
-  tls_certificate: $CERTIFICATE.pem
-  tls_key: $CERTIFICATE.key
-Then run: $RESTART"
 else
     # The key is not an argument of sed, because every user can read the arguments of a command.
     sed -f - "$SOURCE/$NAME.yaml" >"$TMP/settings" <<END
 s/your-secret-api-key/$(od -An -vtx1 -N32 /dev/urandom | tr -d ' \n')/
 END
     case $node in \[*) sed -i 's/host: "0.0.0.0"/host: "::"/' "$TMP/settings" ;; esac
-    if [ "${1:-}" = --tls ] || [ -e "$CERTIFICATE.key" ]; then
+    if [ -e "$CERTIFICATE.key" ]; then
         sed -i "s|tls_certificate: \"\"|tls_certificate: \"$CERTIFICATE.pem\"|
             s|tls_key: \"\"|tls_key: \"$CERTIFICATE.key\"|" "$TMP/settings"
     fi

@@ -12106,7 +12106,7 @@ HEALTHY = {
     'mountpoint_usage_bytes{disk="mp0"}': "84+0",
     'mountpoint_available_bytes{disk="mp0"}': "16+0",
     "disk_usage_bytes": "85+0",
-    "disk_size_bytes": "100+0",
+    "filesystem_size_bytes": "100+0",
     "oom_kills_total": "3+0",
     "pressure_memory_waiting_seconds_total": "0+29",
 }
@@ -14566,7 +14566,8 @@ def test_the_installer_points_to_the_manual_above_its_migration_steps(installer)
     "arguments",
     {
         "two options": ["--purge", "--help"],
-        "repeated option": ["--tls", "--tls"],
+        "repeated option": ["--purge", "--purge"],
+        "unknown option": ["--tls"],
         "no dashes": ["purge"],
         "empty": [""],
     },
@@ -14574,13 +14575,17 @@ def test_the_installer_points_to_the_manual_above_its_migration_steps(installer)
 def test_wrong_arguments_of_the_installer_change_nothing(installer, arguments):
     installer.write(CONFIG_FILE, "")
     result = installer.run(*arguments)
-    assert (result.returncode, result.stdout, result.stderr) == (1, "", Mentions("usage", "--tls"))
+    assert (result.returncode, result.stdout, result.stderr) == (
+        1,
+        "",
+        Mentions("usage", "--purge"),
+    )
     assert (installer.files(), installer.systemctl_calls()) == ({CONFIG_FILE: ""}, [])
 
 
 def test_the_installers_help_lists_its_options(installer):
     options = re.findall(r"(?m)^ +(--\w+) +\w", installer.succeed("--help"))
-    assert options == ["--tls", "--uninstall", "--purge", "--help"]
+    assert options == ["--uninstall", "--purge", "--help"]
     assert (installer.files(), installer.systemctl_calls()) == ({}, [])
 
 
@@ -14734,7 +14739,6 @@ def test_a_new_installation_uses_and_pins_the_nodes_certificate(installer):
     assert installer.try_examples(output) == ["success", "success"], "plain HTTP, and HTTPS"
     wrong_pin = output.replace("sha256//", "sha256//A")
     assert installer.try_examples(wrong_pin) == ["success"], "only plain HTTP"
-    assert "tls_certificate" not in installer.install_files("--tls"), "TLS is already set up"
 
 
 @table(
@@ -14755,27 +14759,10 @@ def test_the_installer_prints_the_address_of_the_nodes_name(
     assert f'\n  host: "{listens_on}"' in installer.files()[CONFIG_FILE]
 
 
-def test_the_tls_option_only_advises_if_a_configuration_exists(installer):
-    installer.install_files()
-    before = installer.files()
-    output = installer.install_files("--tls")
-    assert f"  tls_certificate: {installer.directory}/pve/local/pve-ssl.pem\n" in output
-    assert installer.files() == before
-
-
-def test_the_advice_on_tls_works_for_the_file_that_the_installer_creates(installer, check_config):
+def test_the_installer_says_if_the_port_is_open_without_tls(installer):
     installer.edit(f"{NAME}.yaml", 'host: "127.0.0.1"', 'host: "0.0.0.0"')
     restart = f"Then run: {NAME}.py --check-config && systemctl restart {NAME}\n"
-    assert installer.succeed().endswith(restart), "the port is open without TLS"
-    (installer.directory / "pve/local").mkdir(parents=True)
-    make_certificate(installer.directory / "pve/local", "pve-ssl")
-    output = installer.install_files("--tls")
-    assert output == Mentions("replacing", restart)
-    text = installer.files()[CONFIG_FILE]
-    for line, name in re.findall(r"(?m)^(  (tls_\w+): .*)", output):
-        text = text.replace(f'  {name}: ""', line)
-    assert text.count("pve-ssl.") == 2
-    assert check_config(text).returncode == 0
+    assert installer.succeed().endswith(restart)
 
 
 CREDENTIAL = "[Service]\nLoadCredential=api_key:/etc/key\n"

@@ -74,11 +74,9 @@ groups:
           description: >-
             In container {{ $labels.container_id }} ({{ $labels.name }}) on {{ $labels.instance }},
             at least one process is waiting for memory {{ $value | humanizePercentage }} of the time.
-      # Daemons before version 1.6.18 export only the configured size, hence the `or`.
       - alert: LxcContainerDiskFull
         expr: |
-          (lxc_autoscale_container_disk_usage_bytes
-            / (lxc_autoscale_container_filesystem_size_bytes or lxc_autoscale_container_disk_size_bytes) > 0.85)
+          (lxc_autoscale_container_disk_usage_bytes / lxc_autoscale_container_filesystem_size_bytes > 0.85)
             * on (job, instance, container_id) group_left (name) lxc_autoscale_container_info
         for: 2m  # so that an autoscaler can grow the disk first
         labels: {severity: warning}
