@@ -752,13 +752,9 @@ def clone(
     started = not has_conflict if start is None else start
     if started:
         set_power(change, START, new_vm_id)
-    elif has_conflict:
-        change.warn(f"VM {new_vm_id} was not started; resolve each conflict before you start it")
-        if ct.conf.flag("onboot"):
-            change.pct(SET, vm_id=new_vm_id, onboot=False)
-            change.warn(
-                f"VM {new_vm_id} has lost onboot, so that it stays stopped at the next boot"
-            )
+    elif has_conflict and ct.conf.flag("onboot"):
+        change.pct(SET, vm_id=new_vm_id, onboot=False)
+        change.warn(f"VM {new_vm_id} has lost onboot, so that it stays stopped at the next boot")
     return Cloned(vm_id=new_vm_id, started=started)
 
 

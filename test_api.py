@@ -1827,12 +1827,11 @@ STATIC_IPV6 = {"running": True, "net0": "name=eth0,bridge=vmbr0,ip=dhcp,ip6=fd00
 DHCP_NET = {"ip": "dhcp"}
 STATIC_NET = {"ip": "192.0.2.21/24", "gw": "192.0.2.1"}
 SHARES_21 = Mentions("VM 105 shares 192.0.2.21 with VM 104")
-NOT_STARTED = Mentions("not started", "conflict")
 
 
 def held_back(*warnings):
     """Return the `data` of clone 105, which stays stopped with these warnings of a conflict."""
-    return warned([*warnings, NOT_STARTED], STOPPED_CLONE)
+    return warned(list(warnings), STOPPED_CLONE)
 
 
 @table(
@@ -1899,7 +1898,7 @@ def test_a_clone_is_started_unless_its_address_is_in_use(
 
     data = {"vm_id": 105, "started": started}
     if warning:
-        data["warnings"] = [warning] if started else [warning, NOT_STARTED]
+        data["warnings"] = [warning]
     assert_success(response, "Cloned VM 104 to new VM 105 (test_clone)", data)
     assert api.host.is_running(105) == started
     assert api.host.snapshots(104) == [], "the temporary snapshot is removed"
@@ -1916,7 +1915,7 @@ def test_a_clone_is_started_unless_its_address_is_in_use(
     {
         "the same address": (
             "192.0.2.20/24",
-            {"started": False, "warnings": [Mentions(107, 105, "192.0.2.20"), NOT_STARTED]},
+            {"started": False, "warnings": [Mentions(107, 105, "192.0.2.20")]},
         ),
         "another address": ("192.0.2.21/24", {"started": True}),
     },
@@ -1967,8 +1966,8 @@ SOURCE_HAS_STOPPED = Mentions("source VM 104 has stopped", "start it")
 @table(
     "parameters, warnings, data",
     {
-        "its address": ({}, [SHARES_21, NOT_STARTED], STOPPED_CLONE),
-        "start false": ({"start": False}, [SHARES_21, NOT_STARTED], STOPPED_CLONE),
+        "its address": ({}, [SHARES_21], STOPPED_CLONE),
+        "start false": ({"start": False}, [SHARES_21], STOPPED_CLONE),
         "start true": ({"start": True}, [SHARES_21], STARTED_CLONE),
         "another address": ({"ip": "192.0.2.22/24"}, [], STARTED_CLONE),
     },
@@ -2297,9 +2296,7 @@ def test_a_single_host_prefers_an_address_other_than_loopback(start_with_mounts,
     api.host.add(104)
     assert get_data(api, "/resource/cluster/status")["nodes"][0]["address"] == address
     response = change(api, "clone", ip="192.0.2.9/24", gateway="192.0.2.1", start=False)
-    warnings = (
-        [Mentions("shares 192.0.2.9 with node"), NOT_STARTED] if address == "192.0.2.9" else []
-    )
+    warnings = [Mentions("shares 192.0.2.9 with node")] if address == "192.0.2.9" else []
     assert_success(response, CLONED, warned(warnings, STOPPED_CLONE))
 
 
@@ -10311,7 +10308,7 @@ def test_the_main_log_has_the_warnings_of_a_successful_change(start):
     api.host.add(104, running=True, protection=1, net0="name=eth0,ip=192.0.2.4/24")
     assert change(api, "set").status == 200
     warnings = change(api, "clone").body["data"]["warnings"]
-    assert warnings == [Mentions("protected"), Mentions("shares"), NOT_STARTED]
+    assert warnings == [Mentions("protected"), Mentions("shares")]
     assert logged_warnings(api) == [("INFO", r"\n".join(warnings))]
 
 
