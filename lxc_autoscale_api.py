@@ -654,8 +654,9 @@ def clone(
     `start: false`, a clone with a conflict loses `onboot`. A static address is a conflict if a node
     has it, if another container has it (even a stopped one, but not a template), or if any
     container uses it as a gateway. Unless the source is a template, these are conflicts too: an
-    address that may be set inside the guest, a raw mount of the host without `ro` or `create=file`,
-    and a physical network card. Two simultaneous clones with one address may both stay stopped.
+    address that may be set inside the guest, a physical network card, and a raw mount of the host
+    (outside /dev, /proc and /sys) without `ro` or `create=file`. Two simultaneous clones with one
+    address may both stay stopped.
 
     `ip` and `gateway` change only net0: a static `ip` without `gateway` keeps the source's gateway,
     and the source's static address of the other IP version is removed, with a warning. `full`
@@ -5590,7 +5591,7 @@ If /etc/pve is unavailable, a change that has begun waits up to 30 s for it.
 In an error, `error` is one sentence, and `details` has the end of the command's output.
 
 - 400, 404, 405: an invalid parameter; no such path, container, snapshot, pool or node; wrong method
-- 401, 403: no valid key; the key or the configuration forbids the request
+- 401, 403: no valid key; the key, the configuration or a shared volume forbids the request
 - 408, 411, 413, 415, 431: the request is too slow, has no body, is too large, or is not JSON
 - 409: the container's state forbids it: locked, busy, protected, id in use, storage full
 - 429, 503: over the limit in X-RateLimit-Limit, -Remaining and -Reset; unavailable for now
