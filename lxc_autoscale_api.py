@@ -650,13 +650,12 @@ def clone(
 ) -> Cloned:
     """Clone a running or stopped container, and start the clone.
 
-    Without `start`, a clone with a conflict stays stopped. If it stays stopped, also with
-    `start: false`, a clone with a conflict loses `onboot`. A static address is a conflict if a node
-    has it, if another container has it (even a stopped one, but not a template), or if any
-    container uses it as a gateway. Unless the source is a template, these are conflicts too: an
-    address that may be set inside the guest, a physical network card, and a raw mount of the host
-    (outside /dev, /proc and /sys) without `ro` or `create=file`. Two simultaneous clones with one
-    address may both stay stopped.
+    A clone with a conflict stays stopped and loses `onboot`, unless you send `start: true`. A
+    static address is a conflict if a node has it, if another container has it (even a stopped one,
+    but not a template), or if any container uses it as a gateway. Unless the source is a template,
+    these are conflicts too: an address that may be set inside the guest, a physical network card,
+    and a raw mount of the host (outside /dev, /proc and /sys) without `ro` or `create=file`. Two
+    simultaneous clones with one address may both stay stopped.
 
     `ip` and `gateway` change only net0: a static `ip` without `gateway` keeps the source's gateway,
     and the source's static address of the other IP version is removed, with a warning. `full`
@@ -747,9 +746,9 @@ def clone(
         set_address(change, new_vm_id, ip, gateway)
     wait_for_guest_list(new_vm_id, is_listed=True)  # so that a simultaneous clone sees this one
     ct = change.fetch_now(new_vm_id)
-    shared = change.read(shared_addresses, ct)
-    change.warnings += shared
-    has_conflict = inherits_conflict or bool(shared)
+    conflicts = change.read(address_conflicts, ct)
+    change.warnings += conflicts
+    has_conflict = inherits_conflict or bool(conflicts)
     started = not has_conflict if start is None else start
     if started:
         set_power(change, START, new_vm_id)
@@ -760,7 +759,7 @@ def clone(
 
 
 def join_pool(change: Change, vm_id: int, pool: str | None, old_pool: str | None) -> None:
-    """pct clone --pool would leave a failed clone's id in the pool, for the next guest to join."""
+    """Add a clone to its pool. pct clone --pool would leave the id there even after a failure."""
     if pool and pool != old_pool:
         if old_pool:  # a failed clone has left the id there, and pveum allows only one pool
             change.run(POOL_MODIFY, vm_id, [old_pool, "--vms", str(vm_id), "--delete", "1"])
@@ -799,23 +798,24 @@ def free_ids() -> tuple[Iterator[int], str]:
     }
     if spare:
         where += " (outside the vm_ids of roles that create and delete clones)"
+        taken |= spare
 
-    def ids_in(ranges: list[range], avoided: set[int]) -> Iterator[int]:
+    def free_in(ranges: list[range], avoided: set[int]) -> Iterator[int]:
         listed = (vm_id for vm_id in sorted(rules.allowed) if any(vm_id in each for each in ranges))
         ids = listed if rules.allowed else chain(*ranges)
-        return (vm_id for vm_id in ids if vm_id not in avoided)
+        return (vm_id for vm_id in ids if vm_id not in taken and vm_id not in avoided)
 
     # A used id may still be in an old response, or have backups that the clone's would prune.
     done = (each for each in operations.remembered() if not each.did_nothing)
     used = ids_with_graphs() | {vm_id for each in done for vm_id in each.vm_ids}
     backed_up = ids_with_backups()
-    unknown = ids_in(unrecorded, taken | spare | backed_up | used)
-    without_backups = ids_in(permitted, taken | spare | backed_up)
-    return chain(unknown, without_backups, ids_in(permitted, taken | spare)), where
+    never_used = free_in(unrecorded, used | backed_up)
+    without_backups = free_in(permitted, backed_up)
+    return chain(never_used, without_backups, free_in(permitted, set())), where
 
 
 def next_id_ranges() -> tuple[list[range], list[range], str]:
-    """Return the ids that next-id permits, those of them not recorded as used, and their name."""
+    """Return the permitted ids, the same without used-guest-ids, and a phrase for errors."""
     found = re.search(r"(?m)^next-id:(.*)", read_pve("datacenter.cfg"))
     options = parse_properties(found[1].strip() if found else "")
     if not config.containers.allowed:
@@ -823,7 +823,8 @@ def next_id_ranges() -> tuple[list[range], list[range], str]:
     elif BOOLEANS.get(options.get("enforce", "").lower()):
         where = "containers.allowed that next-id in datacenter.cfg accepts"
     else:
-        where, options = "containers.allowed", {}
+        where = "containers.allowed"
+        options = {}  # without enforce=1, that list overrides next-id
     lower = to_int(options.get("lower")) or MIN_ID
     upper = min(to_int(options.get("upper")) or MAX_ID + 1, MAX_ID + 1)  # exclusive
     if lower > MAX_ID:
@@ -866,15 +867,15 @@ def refuse_unless_linked_clone_fits(change: Change) -> None:
         for each in operations.remembered()
         if each.vm_id == change.vm_id and (each.ended or 0) > since and not each.did_nothing
     }
-    others = len(new_ids.intersection(guests()))
+    recent_clones = len(new_ids.intersection(guests()))
     rule = "; a linked clone needs 2 % of each disk's size"
-    if others:
-        rule += f", and so does each clone of the last ten minutes ({others})"
+    if recent_clones:
+        rule += f", and so does each clone of the last ten minutes ({recent_clones})"
     for storage in storages().values():
         disks = [disk for disk in change.ct.conf.disks.values() if disk.storage == storage.name]
         if disks and storage.kind == "lvmthin":
             size = sum(disk.size or 0 for disk in disks) * EXT4_OVERHEAD
-            require_room(change, storage, size * (1 + others), rule)
+            require_room(change, storage, size * (1 + recent_clones), rule)
 
 
 def require_room(change: Change, storage: Storage, size: float, explanation: str) -> None:
@@ -1030,7 +1031,8 @@ def warn_of_inherited_settings(change: Change, clone_id: int, ip: str) -> bool:
         source = re.match(r"/(?!(dev|proc|sys)[/\s])\S*", value)
         if key == "lxc.mount.entry" and source:
             change.warn(f"VM {clone_id} shares {source[0]} on the host with its source ({key})")
-            options = "".join(value.split()[3:4]).split(",")  # the fourth field, as in fstab
+            fields = value.split()  # as in fstab
+            options = fields[3].split(",") if len(fields) > 3 else []
             has_conflict |= "ro" not in options and "create=file" not in options
         if re.fullmatch(r"lxc\.net\.\d+\.type", key) and value == "phys":
             cause = f"VM {clone_id} has its source's physical network card ({key}: {value})"
@@ -1105,23 +1107,23 @@ def is_on_link(gateway: str, cidr: str) -> bool:
     return address.is_link_local or address in ipaddress.ip_network(cidr, strict=False)
 
 
-def shared_addresses(clone: Container) -> list[str]:
+def address_conflicts(own: Container) -> list[str]:
     """Return a warning for each static address of a clone that is a conflict."""
-    addresses = clone.static_addresses()
+    addresses = own.static_addresses()
     if not addresses:
         return []
     users = []
     for node in show_cluster().data["nodes"]:
         with suppress(ValueError):  # the node's address is unknown
             users.append((f"node '{node['name']}'", {parse_ip(node["address"] or "")}))
-    others = [ct for ct in containers_on(cluster().nodes) if ct.vm_id != clone.vm_id]
+    others = [ct for ct in containers_on(cluster().nodes) if ct.vm_id != own.vm_id]
     users += [(f"VM {ct.vm_id}", ct.static_addresses()) for ct in others if not ct.conf.is_template]
-    users += [(f"the gateway of VM {ct.vm_id}", ct.gateways()) for ct in (clone, *others)]
+    users += [(f"the gateway of VM {ct.vm_id}", ct.gateways()) for ct in (own, *others)]
     warnings = []
     for address in sorted(addresses, key=str):
         if names := [name for name, used in users if address in used]:
             more = f" and {len(names) - 3} more" if len(names) > 3 else ""
-            warnings.append(f"VM {clone.vm_id} shares {address} with {', '.join(names[:3])}{more}")
+            warnings.append(f"VM {own.vm_id} shares {address} with {', '.join(names[:3])}{more}")
     return warnings
 
 
@@ -4165,17 +4167,21 @@ GRAPHS = "/var/lib/rrdcached/db"
 
 def ids_with_graphs() -> set[int]:
     """Every node keeps a graph of each guest of the cluster, also after the guest's deletion."""
-    paths = "\n".join(glob(f"{GRAPHS}/pve*-vm*/*"))
-    return set(map(int, re.findall(r"(?m)/([0-9]+)(?:\.old)?$", paths)))  # VE 9's upgrade adds .old
+    return ids_in_file_names(f"{GRAPHS}/pve*-vm*", r"([0-9]+)(\.old)?")  # VE 9's upgrade adds .old
 
 
 def ids_with_backups() -> set[int]:
     """Return the ids that a backup job names, or of which this node has a backup's log."""
-    paths = "\n".join(glob(f"{BACKUP_LOGS}/*.log"))
-    ids = re.findall(r"(?m)/(?:lxc|qemu)-([0-9]+)\.log$", paths)
+    ids = ids_in_file_names(BACKUP_LOGS, r"(?:lxc|qemu)-([0-9]+)\.log")
     for job in parse_section_file(read_pve("jobs.cfg")).values():
-        ids += re.findall("[0-9]+", f"{job.get('vmid', '')} {job.get('exclude', '')}")
-    return set(map(int, ids))
+        for option in "vmid", "exclude":
+            ids.update(map(int, re.findall("[0-9]+", job.get(option, ""))))
+    return ids
+
+
+def ids_in_file_names(directories: str, pattern: str) -> set[int]:
+    matches = (re.search(f"/{pattern}$", path) for path in glob(f"{directories}/*"))
+    return {int(match[1]) for match in matches if match}
 
 
 def storages() -> dict[str, Storage]:
