@@ -56,6 +56,7 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from concurrent.futures import TimeoutError as FutureTimeout
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, field, fields, is_dataclass, replace
+from email.utils import formatdate
 from enum import Enum, auto
 from functools import cache, cached_property, lru_cache, partial
 from glob import glob
@@ -153,8 +154,8 @@ STARTED = time.time()
 # Responses
 
 
-def utc(second: float, form: str = "%Y-%m-%dT%H:%M:%SZ") -> str:
-    return time.strftime(form, time.gmtime(second))
+def utc(second: float) -> str:
+    return time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(second))
 
 
 class Response(NamedTuple):
@@ -5843,13 +5844,12 @@ def read_body(file: BinaryIO, headers: Headers, is_http_1_0: bool) -> bytes | No
 
 def serialize_head(response: Response, close: bool) -> bytes:
     phrase = http.client.responses.get(response.status, "Unknown")
-    date = utc(int(time.time()), "%a, %d %b %Y %H:%M:%S GMT")
     headers = "".join(f"{name}: {value}\r\n" for name, value in response.headers.items())
     if response.status != 204:
         headers += f"Content-Type: {response.content_type}\r\n"
         headers += f"Content-Length: {len(response.body)}\r\n"
     return (
-        f"HTTP/1.1 {response.status} {phrase}\r\nDate: {date}\r\n"
+        f"HTTP/1.1 {response.status} {phrase}\r\nDate: {formatdate(usegmt=True)}\r\n"
         f"Server: lxc_autoscale_api/{VERSION}\r\nCache-Control: no-store\r\n"
         f"X-Content-Type-Options: nosniff\r\n{headers}"
         f"Connection: {'close' if close else 'keep-alive'}\r\n\r\n"
@@ -6722,6 +6722,7 @@ def hold_back_weaker_settings(old: Config, new: Config) -> Config:
         "rate_limiting.enabled": has_weaker_limit,
         "rate_limiting.max_requests_per_minute": has_weaker_limit,
         "rate_limiting.time_window_seconds": has_weaker_limit,
+        "proxmox.cluster": new.proxmox.cluster == "auto",
     }
     kept = [
         name

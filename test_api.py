@@ -10685,6 +10685,16 @@ def test_an_address_that_the_file_has_given_up_gets_no_more_connections(api, new
     api.wait_for_log(f"until a restart: server.host{kept}\n", "error_log")
 
 
+@table("old, new", {"turned on": ("off", "auto"), "turned off": ("auto", "off")})
+def test_an_address_that_the_file_has_given_up_reaches_no_further_nodes(start, old, new):
+    api = start(nodes=NODES, proxmox={"cluster": old})
+    api.host.add(104, node="pve2")
+    reload_with(api, server=MOVED, proxmox={"cluster": new})
+    assert_error(change(api, "destroy"), 404, "nothing_done", error=Mentions("pve2"))
+    kept = ", proxmox.cluster" if new == "auto" else ""
+    api.wait_for_log(f"until a restart: server.host{kept}\n", "error_log")
+
+
 def test_check_config_warns_if_authentication_is_off(check_config):
     result = check_config("server:\n  port: 5002\nauthentication:\n  enabled: false\n")
     warning = Mentions("warning: FILE:4: ", "authentication is off")
@@ -11993,10 +12003,10 @@ MAY_USE = {
 # Imports that cannot start a process or change a file, so all of their names may be used.
 HARMLESS_MODULES = {
     "__future__", "argparse", "bisect", "collections", "collections.abc", "concurrent.futures",
-    "contextlib", "dataclasses", "enum", "errno", "functools", "glob", "hashlib", "heapq",
-    "hmac", "http.client", "http.server", "ipaddress", "itertools", "json", "logging", "math",
-    "queue", "re", "select", "socket", "socketserver", "ssl", "sys", "threading", "time", "types",
-    "typing", "urllib.parse",
+    "contextlib", "dataclasses", "email.utils", "enum", "errno", "functools", "glob", "hashlib",
+    "heapq", "hmac", "http.client", "http.server", "ipaddress", "itertools", "json", "logging",
+    "math", "queue", "re", "select", "socket", "socketserver", "ssl", "sys", "threading", "time",
+    "types", "typing", "urllib.parse",
 }  # fmt: skip
 
 
