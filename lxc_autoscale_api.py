@@ -103,6 +103,7 @@ KEPT_WARNINGS = 20  # at each end of a command's warnings
 MAX_CLIENTS = 5000  # clients that the rate limiter counts one by one
 MAX_OPERATIONS = 1000  # in each history, and that may wait without a client
 MAX_QUEUE = 100  # operations that may run or wait for one container
+MAX_OLD_GRAPHS = 1000  # of deleted guests whose ids clones avoid; each new id leaves 1.3 MB
 SPARE_COMMANDS = 16  # beyond proxmox.max_commands, if that many commands hang
 MAX_LOGINS = 6  # SSH logins under way to one node; its sshd drops some beyond 10 (MaxStartups)
 MAX_STATUS_READS = 4  # of one node at once, so that they leave some of the logins for changes
@@ -684,10 +685,10 @@ def clone(
     before you remove a volume.
 
     Without `new_vm_id`, the clone gets the lowest free id of which nothing is known. Next come the
-    ids in VE 9.3's record of used ids, in Proxmox's graphs, or in a remembered operation that did
-    something. Last come those that a backup job lists or excludes, or that have a backup's log on
-    this node. The default is never an id that this daemon deleted in the last 60 s, or one in the
-    `vm_ids` of a role that may both create and delete clones.
+    ids in VE 9.3's record of used ids, in a remembered operation that did something, or among the
+    lowest 1,000 deleted guests in Proxmox's graphs. Last come those that a backup job lists or
+    excludes, or that have a backup's log on this node. The default is never an id that this daemon
+    deleted in the last 60 s, or one in the `vm_ids` of a role that may create and delete clones.
 
     An id from `containers.allowed` or `new_vm_id` has to satisfy `next-id` in datacenter.cfg only
     if that has `enforce=1`, which makes it binding for all containers and virtual machines. In that
@@ -808,7 +809,8 @@ def free_ids() -> tuple[Iterator[int], str]:
 
     # A used id may still be in an old response, or have backups that the clone's would prune.
     done = (each for each in operations.remembered() if not each.did_nothing)
-    used = ids_with_graphs() | {vm_id for each in done for vm_id in each.vm_ids}
+    used = {vm_id for each in done for vm_id in each.vm_ids}
+    used.update(sorted(ids_with_graphs() - guests().keys())[:MAX_OLD_GRAPHS])
     backed_up = ids_with_backups()
     never_used = free_in(unrecorded, used | backed_up)
     without_backups = free_in(permitted, backed_up)
@@ -4174,10 +4176,11 @@ def ids_with_graphs() -> set[int]:
 def ids_with_backups() -> set[int]:
     """Return the ids that a backup job names, or of which this node has a backup's log."""
     ids = ids_in_file_names(BACKUP_LOGS, r"(?:lxc|qemu)-([0-9]+)\.log")
-    for job in parse_section_file(read_pve("jobs.cfg")).values():
-        for option in "vmid", "exclude":
-            ids.update(map(int, re.findall("[0-9]+", job.get(option, ""))))
-    return ids
+    jobs = parse_section_file(read_pve("jobs.cfg")).values()
+    lists = [job.get(option, "") for job in jobs for option in ("vmid", "exclude")]
+    # An older job is a line of cron, such as `0 21 * * 6 root vzdump 104 105 --quiet 1`.
+    lists += re.findall("(?:vzdump|-vmid|-exclude)([0-9\t ,='\"]+)", read_pve("vzdump.cron"))
+    return ids | set(map(int, re.findall("[0-9]+", " ".join(lists))))
 
 
 def ids_in_file_names(directories: str, pattern: str) -> set[int]:

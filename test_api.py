@@ -367,6 +367,7 @@ LIMITS = {
     "MAX_TABLE": 1 << 20,
     "MAX_CLIENTS": 5000,
     "MAX_OPERATIONS": 1000,
+    "MAX_OLD_GRAPHS": 1000,
     "MAX_LOG_LINES": 20000,
     "FILE_SECONDS": 5,
     "REPLACE_SECONDS": 0.2,
@@ -2633,6 +2634,7 @@ def add_files(host, files):
 
 
 BACKUP_JOB = "vzdump: backup-100\n\tcomment 100\n\tschedule 21:00\n\texclude-path /srv/100\n"
+CRON_JOB = "0 21 * * 6           root vzdump"
 # Files that show that the id 100 was used, and files that show that it may have backups.
 TRACES_OF_USE = {
     "the record of VE 9.3": {"pve/virtual-guest/used-guest-ids": "100\n"},
@@ -2643,6 +2645,9 @@ TRACES_OF_USE = {
 TRACES_OF_BACKUPS = {
     "a job lists it": {"pve/jobs.cfg": f"{BACKUP_JOB}\nvzdump: b\n\tvmid 300,100\n"},
     "a job excludes it": {"pve/jobs.cfg": f"{BACKUP_JOB}\tall 1\n\texclude 100,300\n"},
+    "a cron job lists it": {"pve/vzdump.cron": f"{CRON_JOB} 300 100 --quiet 1\n"},
+    "a cron job excludes it": {"pve/vzdump.cron": f"{CRON_JOB} --all 1 --exclude 300,100\n"},
+    "a cron job written by hand": {"pve/vzdump.cron": f"{CRON_JOB} -quiet 1 -vmid='100'\n"},
     "a container's log": {"vzdump/lxc-100.log": ""},
     "a virtual machine's log": {"vzdump/qemu-100.log": ""},
 }
@@ -2655,6 +2660,10 @@ TRACES_OF_BACKUPS = {
         **{name: (files, [102, 100, 101]) for name, files in TRACES_OF_USE.items()},
         **{name: (files, [102, 101, 100]) for name, files in TRACES_OF_BACKUPS.items()},
         "both": ({"graphs/pve2-vm/100": "", "vzdump/lxc-100.log": ""}, [102, 101, 100]),
+        "other options of a cron job": (
+            {"pve/vzdump.cron": f"{CRON_JOB} 300 --bwlimit 100 --exclude-path /srv/100\n"},
+            [100, 102, 101],
+        ),
         "other files and options": (
             {"graphs/pve2-node/100": "", "vzdump/lxc-1000.log": "", "pve/jobs.cfg": BACKUP_JOB},
             [100, 102, 101],
@@ -2667,6 +2676,14 @@ def test_unknown_ids_come_first_and_those_with_backups_last(start, allowed, file
     add_files(api.host, {"pve/datacenter.cfg": "next-id: upper=103\n", **files})
     add_files(api.host, {"graphs/pve-vm-9.0/101": ""})
     assert [clone_with_any_id(api, 104) for _ in range(4)] == [*order, None]
+
+
+@table("limit, new_id", {"all are avoided": (3, 104), "one is beyond the limit": (2, 103)})
+def test_only_the_lowest_deleted_guests_with_graphs_are_avoided(start, limit, new_id):
+    api = start(constants={"MAX_OLD_GRAPHS": limit})
+    api.host.add(100)
+    add_files(api.host, {f"graphs/pve-vm-9.0/{vm_id}": "" for vm_id in range(100, 104)})
+    assert clone_with_any_id(api) == new_id
 
 
 def test_an_id_that_the_client_sends_may_have_backups(api):
