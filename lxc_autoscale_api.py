@@ -3375,11 +3375,15 @@ scraping = threading.Lock()
 
 
 @Endpoint("GET", "/metrics")
-def show_metrics() -> Annotated[Response, "text/plain"]:
-    """Export Prometheus metrics of the daemon and of this node's containers."""
+def show_metrics(*, with_names: bool) -> Annotated[Response, "text/plain"]:
+    """Export Prometheus metrics of the daemon and of this node's containers.
+
+    From another host, hostnames, tags and paths need an API key that is not confined to a pool.
+    """
     this_node = cluster().nodes[0]  # if /etc/pve hangs, this fails before it takes the lock
     with scraping:  # one at a time, because the rate limit does not apply
-        text = render_container_metrics(observe(containers_on([this_node]))) + render_own_metrics()
+        observations = observe(containers_on([this_node]))
+        text = render_container_metrics(observations, with_names) + render_own_metrics()
     return Response(200, text.encode(), {}, "text/plain; version=0.0.4; charset=utf-8")
 
 
@@ -4790,11 +4794,12 @@ def render_own_metrics() -> str:
     return "".join(format_family(*metric.value, lines) for metric, lines in samples.items())
 
 
-def render_container_metrics(observations: list[Observation]) -> str:
+def render_container_metrics(observations: list[Observation], with_names: bool) -> str:
     names, tags, locks = [], [], []
     for ct in (seen.ct for seen in observations):
-        names.append(f"{format_labels(container_id=ct.vm_id, name=ct.name)} 1")
-        for tag in dict.fromkeys(ct.conf.tags):  # Prometheus rejects a series that comes twice
+        hostname, own_tags = (ct.name, ct.conf.tags) if with_names else ("", [])
+        names.append(f"{format_labels(container_id=ct.vm_id, name=hostname)} 1")
+        for tag in dict.fromkeys(own_tags):  # Prometheus rejects a series that comes twice
             tags.append(f"{format_labels(container_id=ct.vm_id, tag=tag)} 1")
         if ct.conf.lock:
             locks.append(f"{format_labels(container_id=ct.vm_id, lock=ct.conf.lock)} 1")
@@ -4814,13 +4819,13 @@ def render_container_metrics(observations: list[Observation]) -> str:
         add_family(name, help_text, [(labels, value_of(seen)) for labels, seen in every])
     for name, help_text, usage_of in USAGE_METRICS:
         add_family(name, help_text, [(labels, usage_of(usage)) for labels, usage in running])
-    volumes = [
-        (format_labels(container_id=seen.ct.vm_id, disk=volume.disk, path=volume.path), volume)
-        for seen in observations
-        for volume in seen.volumes
-    ]
-    used = [(labels, volume.used) for labels, volume in volumes]
-    available = [(labels, volume.available) for labels, volume in volumes]
+    used, available = [], []
+    for seen in observations:
+        for volume in seen.volumes:
+            path = volume.path if with_names else ""
+            labels = format_labels(container_id=seen.ct.vm_id, disk=volume.disk, path=path)
+            used.append((labels, volume.used))
+            available.append((labels, volume.available))
     add_family("mountpoint_usage_bytes", "Usage of a mount point.", used)
     add_family("mountpoint_available_bytes", "Space left in a mount point.", available)
     return "".join(families)
@@ -4862,6 +4867,7 @@ class Request(NamedTuple):
     body: bytes | None
     client: str  # its IP address, also behind a trusted proxy
     is_rate_limited: bool  # whether the rate limit applies to this client
+    is_from_node: bool  # it comes from this node itself, and not through a proxy
     is_exposed: bool  # it crossed the network unencrypted, although TLS is configured
     has_disconnected: Callable[[], bool]
 
@@ -4881,8 +4887,9 @@ def handle_request(request: Request) -> Response:
     """Return the response to a request, whatever happens."""
     is_protected = config.authentication.enabled and needs_key(request.path)
     is_open_scrape = request.path == "/metrics" and not is_protected
+    is_exempt = not request.is_rate_limited or (is_open_scrape and not key_of(request))
     limits = config.rate_limiting
-    if not limits.enabled or not request.is_rate_limited or is_open_scrape:
+    if not limits.enabled or is_exempt:
         return authenticate_and_dispatch(request, is_protected)
     limit, window = limits.max_requests_per_minute, limits.time_window_seconds
     # Scrapes have a count of their own, so that pollers on the same host cannot silence the alerts.
@@ -4898,7 +4905,8 @@ def handle_request(request: Request) -> Response:
     }
     if quota.is_admitted:
         response = authenticate_and_dispatch(request, is_protected)
-        if response.status == 401:  # a wrong key goes into both counts, even into a full one
+        # A wrong key goes into both counts, even into a full one.
+        if response.status == 401 or (is_open_scrape and not is_valid_key(key_of(request))):
             other.admit(client, sys.maxsize, window, now)
     else:
         metrics.count(Metric.RATE_LIMITED)
@@ -4986,10 +4994,14 @@ def is_trusted_proxy(address: str) -> bool:
     return any(parse_ip(address) in network for network in config.server.proxy_networks)
 
 
+def forwarded_for(headers: Headers) -> str | None:
+    return headers.get("x-forwarded-for") or headers.get("x-real-ip")
+
+
 def client_of(headers: Headers, address: str) -> tuple[str, bool]:
     """Return the client's address, and whether the rate limit applies to it."""
     # Only a trusted proxy may name the client: the last hop that is not a trusted proxy itself.
-    hops = headers.get("x-forwarded-for") or headers.get("x-real-ip")
+    hops = forwarded_for(headers)
     if not hops or not is_trusted_proxy(address):
         return address, not parse_ip(address).is_loopback
     with suppress(ValueError):
@@ -5017,17 +5029,19 @@ def key_of(request: Request) -> str:
     return given or dict(parse_qsl(request.query)).get("api_key", "")
 
 
+def is_valid_key(given: str) -> bool:
+    """This takes the same time however much of a key is right."""
+    return any(hmac.compare_digest(key.encode(), given.encode()) for key in config.roles)
+
+
 def authenticate(request: Request) -> str:
     """Return a request's API key; raise 401 or 403 if it is not sufficient."""
     given = key_of(request)
-    roles = config.roles
-    # This takes the same time however much of a key is right.
-    matches = [key for key in roles if hmac.compare_digest(key.encode(), given.encode())]
-    if not matches:
+    if not is_valid_key(given):
         metrics.count(Metric.AUTH_FAILURES)
         headers = {"WWW-Authenticate": 'ApiKey realm="lxc_autoscale_api"'}
         raise ApiError(401, "Missing or invalid API key", headers=headers)
-    if roles[given] == READ_ONLY and request.method in CHANGE_METHODS:
+    if config.roles.get(given) == READ_ONLY and request.method in CHANGE_METHODS:
         raise ApiError(403, "This API key is read-only (authentication.read_only_keys)")
     return given
 
@@ -5079,6 +5093,17 @@ def confine(key: str, route: Endpoint, parameters: JSON, pending: Sequence[Opera
     return {"pool": role.pool} if "pool" in route.parameters else {}
 
 
+def may_scrape_names(request: Request, route: Endpoint) -> bool:
+    """An open /metrics refuses nobody, but hostnames, tags and paths are not for everybody."""
+    if request.is_from_node or not config.authentication.enabled:
+        return True
+    if key_of(request):
+        with suppress(ApiError):
+            confine(authenticate(request), route, {})
+            return True
+    return False
+
+
 def dispatch(request: Request, key: str) -> Response:
     """Call a read endpoint, or queue a change. `key` is empty if the request needs no API key."""
     route = ENDPOINTS.get(request.path)
@@ -5096,6 +5121,8 @@ def dispatch(request: Request, key: str) -> Response:
         return submit_change(route, parameters, request, key)
     if key:
         parameters |= confine(key, route, parameters)
+    if route.path == "/metrics":
+        parameters["with_names"] = may_scrape_names(request, route)
     result: Success[Any] | Response = route.call(**parameters)
     return result.response() if isinstance(result, Success) else result
 
@@ -6031,6 +6058,9 @@ class Connection(BaseRequestHandler):
                 self.sock.sendall(b"HTTP/1.1 100 Continue\r\n\r\n")
         body = read_body(file, headers, line.is_http_1_0)
         client, is_rate_limited = client_of(headers, self.peer)
+        peer = parse_ip(self.peer)
+        is_this_host = peer.is_loopback or peer == parse_ip(self.sock.getsockname()[0])
+        lacks_tls = bool(config.tls) and not isinstance(self.sock, ssl.SSLSocket)
         return Request(
             line.method,
             line.path,
@@ -6039,16 +6069,10 @@ class Connection(BaseRequestHandler):
             body,
             client,
             is_rate_limited,
-            self.is_exposed(),
-            partial(has_disconnected, self.sock),
+            is_from_node=is_this_host and not forwarded_for(headers),
+            is_exposed=lacks_tls and not is_this_host and not is_trusted_proxy(self.peer),
+            has_disconnected=partial(has_disconnected, self.sock),
         )
-
-    def is_exposed(self) -> bool:
-        if not config.tls or isinstance(self.sock, ssl.SSLSocket):
-            return False
-        peer = parse_ip(self.peer)
-        is_this_host = peer.is_loopback or peer == parse_ip(self.sock.getsockname()[0])
-        return not is_this_host and not is_trusted_proxy(self.peer)
 
     def send(
         self, line: RequestLine, client: str, response: Response, seconds: float, close: bool

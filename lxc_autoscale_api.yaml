@@ -39,7 +39,8 @@ authentication:
   api_keys: []
   # API keys that cannot change anything, for example for dashboards.
   read_only_keys: []
-  # Whether /metrics needs an API key: open or key.
+  # Whether /metrics needs an API key: open or key. Even if it is open, other hosts need a key to
+  # see hostnames, tags and paths.
   metrics: open
 
 # The API keys of a role may read everything, but make only the changes (POST and DELETE) whose whole
@@ -59,11 +60,11 @@ pool_keys:
 
 rate_limiting:
   # Whether requests are rate limited. Direct requests from 127.0.0.1 and ::1 are exempt, and so is
-  # /metrics while it needs no key. If a trusted proxy adds the client's address, even a local
-  # client is limited. If a proxy is not trusted, or does not add the client's address, its clients
-  # share one limit. If such a proxy connects from 127.0.0.1 or ::1, they have no limit at all.
-  # Scrapes with a valid key are counted apart from other requests. A scrape with a wrong or
-  # missing key also counts as an ordinary request, so that keys cannot be guessed quickly.
+  # a scrape of an open /metrics without a key. If a trusted proxy adds the client's address, even a
+  # local client is limited. If a proxy is not trusted, or does not add the client's address, its
+  # clients share one limit, or have none if it connects from 127.0.0.1 or ::1.
+  # Scrapes with a valid key are counted apart from other requests. A scrape with a wrong key, or
+  # without a required one, also counts as an ordinary request, so that keys cannot be guessed quickly.
   enabled: true
   # Number of requests that one IPv4 address or IPv6 /64 may send within time_window_seconds.
   max_requests_per_minute: 120

@@ -4962,6 +4962,51 @@ def test_metrics_can_require_a_key(start):
     assert metrics(api)["api_auth_failures_total"] == 1
 
 
+def add_named_container(host):
+    host.add(104, hostname="secret-name", tags="secret-tag")
+
+
+def assert_scrape(response, has_names):
+    """Check the series that name the container of `add_named_container`."""
+    assert response.status == 200
+    named = [
+        'info{container_id="104",name="secret-name"}',
+        'tag_info{container_id="104",tag="secret-tag"}',
+    ]
+    expected = named if has_names else ['info{container_id="104",name=""}']
+    assert re.findall(r"(?m)^lxc_autoscale_container_(\w*info\S*) 1$", response.body) == expected
+    assert ("secret" in response.body) == has_names
+
+
+def test_an_open_scrape_from_another_host_has_names_only_with_a_sufficient_key(start):
+    api = start(authentication={"read_only_keys": [READ_KEY]}, pool_keys={"web": [WEB_KEY]})
+    add_named_container(api.host)
+    api.host.add_to_pool("web", 104)
+    for key in None, "wrong", WEB_KEY, READ_KEY, KEY:
+        assert_scrape(get_as(api, "192.0.2.7", "/metrics", key), key in (READ_KEY, KEY))
+    assert metrics(api)["api_auth_failures_total"] == 1
+
+
+@table(
+    "options, headers, has_names",
+    {
+        "the node itself": ({}, {}, True),
+        "authentication is off": (
+            {"authentication": {"enabled": False}}, {"X-Forwarded-For": "192.0.2.7"}, True
+        ),
+        "a proxy on the node": ({}, {"X-Real-IP": "192.0.2.7"}, False),
+        "a proxy that is not trusted": (
+            {"server": {"trusted_proxies": ["192.0.2.1"]}}, {"X-Forwarded-For": "192.0.2.7"}, False
+        ),
+        "a proxy passes on a forged address": ({}, {"X-Forwarded-For": "127.0.0.1"}, False),
+    },
+)  # fmt: skip
+def test_who_scrapes_names_without_a_key(start, options, headers, has_names):
+    api = start(**options)
+    add_named_container(api.host)
+    assert_scrape(api.get("/metrics", key=None, headers=headers), has_names)
+
+
 def test_authentication_can_be_disabled_with_a_warning(start):
     api = start(authentication={"enabled": False})
     api.host.add(104)
@@ -5981,6 +6026,14 @@ def test_a_wrong_key_also_goes_into_a_count_that_is_full(start, path, other_path
     limits = {"max_requests_per_minute": 5, "time_window_seconds": 3600}
     reload_with(api, authentication={"metrics": "key"}, rate_limiting=limits)
     assert [get_as(api, "192.0.2.7", other_path).status for _ in range(2)] == [200, 429]
+
+
+@table("key, other_status", {"a valid key": (KEY, 200), "a wrong key": ("wrong", 429)})
+def test_an_open_scrape_is_limited_if_it_carries_a_key(start, key, other_status):
+    api = start(rate_limiting={"max_requests_per_minute": 2, "time_window_seconds": 3600})
+    assert [get_as(api, "192.0.2.7", "/metrics", key).status for _ in range(3)] == [200, 200, 429]
+    assert get_as(api, "192.0.2.7", "/metrics", key=None).status == 200
+    assert get_as(api, "192.0.2.7").status == other_status
 
 
 def test_x_forwarded_for_overrules_x_real_ip(api):
@@ -11786,6 +11839,13 @@ def test_a_remote_client_is_rate_limited_by_its_own_address(start, network):
     assert remaining == [(200, "1"), (200, "0"), (429, "0")]
 
 
+def test_the_node_scrapes_names_at_any_of_its_addresses(start, network):
+    api = start(network=network, server={"host": "::"})
+    add_named_container(api.host)
+    assert_scrape(api.client("192.0.2.7").get("/metrics", key=None), True)
+    assert_scrape(api.client("192.0.2.7", source="172.17.0.9").get("/metrics", key=None), False)
+
+
 def start_with_tls(start, network, certificate):
     server = {"host": "0.0.0.0", "trusted_proxies": ["172.17.0.1"], **tls_settings(certificate)}
     return start(network=network, server=server)
@@ -11923,6 +11983,14 @@ def test_the_usage_of_volumes_is_in_the_status_and_the_metrics(start, run_contai
         f"container_mountpoint_available_bytes{db}": 64 * MIB,
     }
     assert api.host.calls() == []
+
+
+def test_a_scrape_from_another_host_has_no_paths_without_a_key(start, run_container):
+    api = start(constants={"VOLUME_SECONDS": 60})
+    run_container(api.host, "volume secret", mp0=volume_at("/secret"))
+    text = get_as(api, "192.0.2.7", "/metrics", key=None).body
+    assert f'mountpoint_usage_bytes{{container_id="104",disk="mp0",path=""}} {16 * MIB}\n' in text
+    assert "secret" not in text
 
 
 @table("node, running", {"stopped": ("pve1", False), "on another node": ("pve2", True)})
