@@ -1831,22 +1831,23 @@ def volumes_at_risk(ct: Container, operation: Operation) -> set[VolumeID]:
 
 def check_shared_volumes(at_risk: set[VolumeID], ct: Container, operation: Operation) -> None:
     """Refuse a change by which another container would lose data."""
-    fetch_once = cache(fetch_volumes)
+    fetch_once, known = cache(fetch_volumes), storages()
+    paths = {each: known[each.storage].path_of(each) for each in at_risk if each.storage in known}
     for other in containers_on(cluster().nodes):  # even an unmanaged node may share the storage
-        for key, disk in other.conf.disks.items():
-            volume = parse_volume(disk.volume)
+        for mount in other.mounts():
+            bound = (each for each, path in paths.items() if path and mount.leads_into(path))
+            volume = next(bound, parse_volume(mount.source))
             if other.vm_id == ct.vm_id or volume not in at_risk:
                 continue
-            options = parse_properties(other.conf.values[key])
-            is_reader = other.vm_id != volume.owner and BOOLEANS.get(options.get("ro", "").lower())
+            is_reader = other.vm_id != volume.owner and mount.is_read_only
             if is_reader and operation.route.effect == "rolls_back":
                 continue  # it loses no writes
             try:
                 if fetch_is_separate(volume, ct, other, fetch_once):
                     continue
-                harm = f"VM {other.vm_id} would lose data on the shared volume {disk.volume}"
+                harm = f"VM {other.vm_id} would lose data on the shared volume {mount.source}"
             except ApiError as error:
-                doubt = f"Could not check whether VM {other.vm_id} shares {disk.volume}"
+                doubt = f"Could not check whether VM {other.vm_id} shares {mount.source}"
                 harm = f"{doubt}: {error.message}"
             raise ApiError(403, harm)
 
@@ -3471,6 +3472,15 @@ class Disk(NamedTuple):
         return None if self.volume.startswith("/") else self.volume.partition(":")[0]
 
 
+class Mount(NamedTuple):
+    source: str  # a volume, a path of the host, or whatever else a raw line mounts
+    is_read_only: bool
+    is_file: bool = False
+
+    def leads_into(self, directory: str) -> bool:
+        return f"{os.path.normpath(self.source)}/".startswith(f"{os.path.normpath(directory)}/")
+
+
 class VolumeID(NamedTuple):
     storage: str
     owner: int | None  # a guest's id; None if the storage has an unknown form of names
@@ -3520,6 +3530,12 @@ class Section(NamedTuple):
         lines = (value for key, value in self.values.items() if re.fullmatch(keys, key))
         texts = (parse_properties(line, default_key="volume").get("volume", "") for line in lines)
         return {parse_volume(text) for text in texts if not text.startswith("/")}
+
+    def raw_mounts(self) -> Iterator[Mount]:
+        for key, value in self.raw_lines:
+            if key == "lxc.mount.entry":
+                source, _target, _type, options, *_ = *value.split(), "", "", "", ""  # as in fstab
+                yield Mount(source, "ro" in options.split(","), "create=file" in options.split(","))
 
     def network_options(self, name: str) -> list[str]:
         return [options[name] for options in self.networks.values() if name in options]
@@ -3833,6 +3849,16 @@ class Storage(NamedTuple):
     kind: str  # such as lvmthin, zfspool or dir
     options: dict[str, str]
 
+    def path_of(self, volume: VolumeID) -> str | None:
+        """Return a volume's file or directory, if it has one (`path` in Proxmox's plugins)."""
+        if self.kind == "zfspool":
+            mount_point = self.options.get("mountpoint") or f"/{self.options.get('pool')}"
+            return f"{mount_point}/{volume.name}"
+        if "path" not in self.options:
+            return None
+        name = volume.name.removesuffix(".raw") if self.kind == "btrfs" else volume.name
+        return f"{self.options['path']}/images/{volume.owner}/{name}"
+
 
 class HAState(NamedTuple):
     """What Proxmox HA is doing with a container."""
@@ -3915,6 +3941,14 @@ class Container:
         if re.search(r"(?m)^(lxc\.environment\.runtime|delete:.*\benv)\b", pending):
             own = re.sub(r"(?m)^lxc\.environment\.runtime\b.*", "", own)
         return parse_section_cached(own + pending)
+
+    def mounts(self) -> Iterator[Mount]:
+        """Yield what it mounts now, and what it will mount after its next start."""
+        for conf in self.conf, self.conf_after_restart():
+            for key, disk in conf.disks.items():
+                read_only = parse_properties(conf.values[key]).get("ro", "")
+                yield Mount(disk.volume, BOOLEANS.get(read_only.lower(), False))
+        yield from self.conf.raw_mounts()
 
     def mac_addresses(self) -> set[str]:
         """Return what identifies a container. Its snapshots count, since it may be rolled back."""

@@ -5699,6 +5699,57 @@ def test_a_shared_volume_forbids_nothing_else(api, kind, vm_id, mount):
     assert_success(change(api, kind, vm_id), TEXT)
 
 
+INSIDE = "/rpool/data/subvol-106-disk-1/media"
+
+
+@table(
+    "lines, statuses",
+    {
+        "a pending mount point": (["[pve:pending]", f"mp0: {SHARED},mp=/a"], (403, 403)),
+        "a pending removal": ([f"mp0: {SHARED},mp=/a", "[pve:pending]", "delete: mp0"], (403, 403)),
+        "a bind mount": ([f"mp0: {INSIDE},mp=/a"], (403, 403)),
+        "all of the volume": (["mp0: /rpool//data/subvol-106-disk-1,mp=/a"], (403, 403)),
+        "a pending bind mount": (["[pve:pending]", f"mp0: {INSIDE},mp=/a"], (403, 403)),
+        "a raw line": ([f"lxc.mount.entry: {INSIDE} a none bind"], (403, 403)),
+        "a read-only bind mount": ([f"mp0: {INSIDE},mp=/a,ro=1"], (200, 403)),
+        "a read-only raw line": ([f"lxc.mount.entry: {INSIDE} a none bind,ro"], (200, 403)),
+        "a replica": (["mp0: /backup/rpool/data/subvol-106-disk-1,mp=/a"], (200, 200)),
+        "a longer name": (["mp0: /rpool/data/subvol-106-disk-10,mp=/a"], (200, 200)),
+        "only in a snapshot": (["[old]", f"mp0: {INSIDE},mp=/a"], (200, 200)),
+    },
+)
+def test_pending_mount_points_and_bind_mounts_share_a_volume_too(api, lines, statuses):
+    api.host.add(106, snapshots=["old"], **MOUNT)
+    api.host.add(108)
+    api.host.append_to_config(108, *lines)
+    assert tuple(change(api, kind, 106).status for kind in ("rollback", "destroy")) == statuses
+    assert len(api.host.changes()) == statuses.count(200)
+
+
+@table(
+    "section, volume, path",
+    {
+        "ZFS with a mount point": (
+            "zfspool: a\n\tpool tank\n\tmountpoint /mnt/tank/", "subvol-106-disk-1",
+            "/mnt/tank/subvol-106-disk-1",
+        ),
+        "a linked clone on ZFS": (
+            "zfspool: a\n\tpool tank", "basevol-900-disk-1/subvol-106-disk-1",
+            "/tank/subvol-106-disk-1",
+        ),
+        "a directory": (
+            "dir: a\n\tpath /srv", "106/subvol-106-disk-1.subvol",
+            "/srv/images/106/subvol-106-disk-1.subvol",
+        ),
+    },
+)  # fmt: skip
+def test_a_storage_says_where_a_bind_mount_finds_its_volume(api, section, volume, path):
+    write_file(api.host.pve / "storage.cfg", f"{section}\n")
+    api.host.add(106, mp0=f"a:{volume},mp=/data")
+    api.host.add(108, mp0=f"{path}/media,mp=/media")
+    assert_spared(api, change(api, "destroy", 106), "VM 108", path)
+
+
 def test_the_owner_of_one_volume_is_only_a_borrower_of_another(api):
     api.host.add(106, snapshots=["old"], mp1="nas:104/a.raw,mp=/a", **MOUNT)
     api.host.add(104, **READ_ONLY_MOUNT)
@@ -12081,9 +12132,10 @@ MAY_USE = {
     # The standard library
     "os.EX_CONFIG", "os.O_CLOEXEC", "os.O_DIRECTORY", "os.O_NOFOLLOW", "os.O_PATH", "os.O_RDONLY",
     "os._exit", "os.close", "os.cpu_count", "os.environ", "os.environ.get", "os.listdir", "os.open",
-    "os.path.dirname", "os.path.exists", "os.read", "os.stat", "os.statvfs", "os.sysconf",
-    "os.umask", "shutil.disk_usage", "signal.SIGHUP", "signal.SIGINT", "signal.SIGTERM",
-    "signal.Signals", "signal.signal", "inspect.cleandoc", "inspect.signature", "attrgetter",
+    "os.path.dirname", "os.path.exists", "os.path.normpath", "os.read", "os.stat", "os.statvfs",
+    "os.sysconf", "os.umask", "shutil.disk_usage", "signal.SIGHUP", "signal.SIGINT",
+    "signal.SIGTERM", "signal.Signals", "signal.signal", "inspect.cleandoc", "inspect.signature",
+    "attrgetter",
 }  # fmt: skip
 # Imports that cannot start a process or change a file, so all of their names may be used.
 HARMLESS_MODULES = {
