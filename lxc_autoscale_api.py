@@ -656,8 +656,9 @@ def clone(
     static address is a conflict if a node has it, if another container has it (even a stopped one,
     but not a template), or if any container uses it as a gateway. Unless the source is a template,
     these are conflicts too: an address that may be set inside the guest, a physical network card,
-    and a raw mount of the host (outside /dev, /proc and /sys) without `ro` or `create=file`. Two
-    simultaneous clones with one address may both stay stopped.
+    a passed disk without `deny-write=1`, and a raw mount of NFS or of the host (outside /dev, /proc
+    and /sys) without `ro` or `create=file`. Two simultaneous clones with one address may both stay
+    stopped.
 
     `ip` and `gateway` change only net0: a static `ip` without `gateway` keeps the source's gateway,
     and the source's static address of the other IP version is removed, with a warning. `full`
@@ -717,47 +718,75 @@ def clone(
         raise ApiError(409, f"VM {vm_id} has no net0, so ip cannot be set")
     if source.runs and full is False:
         raise ApiError(409, f"VM {vm_id} is running, so only a full clone is possible")
-    is_linked = source.conf.is_template and not full
-    if is_linked:
-        refuse_unless_linked_clone_fits(change)
-    targets = [] if is_linked else refuse_unless_it_fits(change, storage)
-    # A copy to ZFS writes no ext4, and fails with an error if it does not fit.
-    needs_check = not is_linked and {target.kind for target in targets} != {"zfspool"}
-    refuse_if_ha_is_about_to_act(source)
-    with snapshot_if_running(change) as snapshot:
-        old_log = fetch_kernel_log(change.node) if needs_check else None
-        name = new_vm_name.replace("_", "-")  # pct allows no _
-        step = change.pct(
-            CLONE, new_vm_id, hostname=name, storage=storage, full=full, snapname=snapshot
-        )
-        try:
-            if step.says(COPY_KILLED):
-                raise may_be_corrupt(new_vm_id, "its copying process was killed", [], step.printed)
-            if needs_check:  # deleting the snapshot first could free space, and hide an overflow
-                verify_copy(change, new_vm_id, targets, old_log, step)
-            if step.says("/etc not present in CT"):
-                reason = "either its source has none, or the copy is incomplete"
-                raise ApiError(500, f"The clone {new_vm_id} has no /etc: {reason}", step.printed)
-        except ApiError:
-            with suppress(ApiError):  # its pool key has to delete it, and needs the first error
-                join_pool(change, new_vm_id, pool, old_pool)
-            raise
-        join_pool(change, new_vm_id, pool, old_pool)
-    inherits_conflict = warn_of_inherited_settings(change, new_vm_id, ip)
-    if ip:
-        set_address(change, new_vm_id, ip, gateway)
-    wait_for_guest_list(new_vm_id, is_listed=True)  # so that a simultaneous clone sees this one
-    ct = change.fetch_now(new_vm_id)
-    conflicts = change.read(address_conflicts, ct)
+    try:
+        copy_container(change, new_vm_id, new_vm_name, storage, full, pool, old_pool)
+        inherits_conflict = warn_of_inherited_settings(change, new_vm_id, ip)
+        if ip:
+            set_address(change, new_vm_id, ip, gateway)
+        wait_for_guest_list(new_vm_id, is_listed=True)  # so that a simultaneous clone sees this one
+        ct = change.fetch_now(new_vm_id)
+        conflicts = change.read(address_conflicts, ct)
+    except ApiError:
+        is_copied = any(step.command is CLONE and step.exit == 0 for step in change.steps)
+        if is_copied and source.conf.flag("onboot"):
+            try:
+                remove_onboot(change, new_vm_id)
+            except ApiError as error:  # it must not replace the first error, which names the cause
+                change.warn(f"VM {new_vm_id} may keep onboot, and start at boot: {error.message}")
+        raise
     change.warnings += conflicts
     has_conflict = inherits_conflict or bool(conflicts)
     started = not has_conflict if start is None else start
     if started:
         set_power(change, START, new_vm_id)
-    elif has_conflict and ct.conf.flag("onboot"):
-        change.pct(SET, vm_id=new_vm_id, onboot=False)
-        change.warn(f"VM {new_vm_id} has lost onboot, so that it stays stopped at the next boot")
+    elif has_conflict:
+        change.warn(f"VM {new_vm_id} was not started; resolve each conflict before you start it")
+        if ct.conf.flag("onboot"):
+            remove_onboot(change, new_vm_id)
     return Cloned(vm_id=new_vm_id, started=started)
+
+
+def copy_container(
+    change: Change,
+    clone_id: int,
+    name: str,
+    storage: str | None,
+    full: bool | None,
+    pool: str | None,
+    old_pool: str | None,
+) -> None:
+    """Run pct clone with the checks before and after it, and put the clone into its pool."""
+    is_linked = change.ct.conf.is_template and not full
+    if is_linked:
+        refuse_unless_linked_clone_fits(change)
+    targets = [] if is_linked else refuse_unless_it_fits(change, storage)
+    # A copy to ZFS writes no ext4, and fails with an error if it does not fit.
+    needs_check = not is_linked and {target.kind for target in targets} != {"zfspool"}
+    refuse_if_ha_is_about_to_act(change.ct)
+    with snapshot_if_running(change) as snapshot:
+        old_log = fetch_kernel_log(change.node) if needs_check else None
+        hostname = name.replace("_", "-")  # pct allows no _
+        step = change.pct(
+            CLONE, clone_id, hostname=hostname, storage=storage, full=full, snapname=snapshot
+        )
+        try:
+            if step.says(COPY_KILLED):
+                raise may_be_corrupt(clone_id, "its copying process was killed", [], step.printed)
+            if needs_check:  # deleting the snapshot first could free space, and hide an overflow
+                verify_copy(change, clone_id, targets, old_log, step)
+            if step.says("/etc not present in CT"):
+                reason = "either its source has none, or the copy is incomplete"
+                raise ApiError(500, f"The clone {clone_id} has no /etc: {reason}", step.printed)
+        except ApiError:
+            with suppress(ApiError):  # its pool key has to delete it, and needs the first error
+                join_pool(change, clone_id, pool, old_pool)
+            raise
+        join_pool(change, clone_id, pool, old_pool)
+
+
+def remove_onboot(change: Change, vm_id: int) -> None:
+    change.pct(SET, vm_id=vm_id, onboot=False)
+    change.warn(f"VM {vm_id} has lost onboot, so that it stays stopped at the next boot")
 
 
 def join_pool(change: Change, vm_id: int, pool: str | None, old_pool: str | None) -> None:
@@ -975,7 +1004,7 @@ def find_failed_write(old_log: list[str], new_log: list[str]) -> tuple[str, bool
 
 
 def may_be_corrupt(clone_id: int, cause: str, suspects: list[Storage], evidence: str) -> ApiError:
-    advice = f"Delete the clone {clone_id}; with onboot, it would start at the next boot."
+    advice = f"Delete the clone {clone_id}."
     if names := " or ".join(f"'{storage.name}'" for storage in suspects):
         advice += (
             f" If space has run out, make room on storage {names}. Running containers there may"
@@ -1029,14 +1058,19 @@ def warn_of_inherited_settings(change: Change, clone_id: int, ip: str) -> bool:
         way_out = f"in that case, make sure that the clone is stopped, and {edit}"
         change.warn(f"VM {clone_id} may have its source's address: {cause}; {way_out}")
         has_conflict = True
+    for path in passed_disks(conf):
+        change.warn(
+            f"VM {clone_id} shares the disk {path} with its source, and both can write there"
+        )
+        has_conflict = True
     # pct refuses to clone a bind mount in mp0, mp1, …, but copies one in a raw line.
+    for mount in conf.raw_mounts():
+        if re.match(r"/(?!(dev|proc|sys)(/|$))|\S+:/", mount.source):  # of the host, or of NFS
+            shares = f"VM {clone_id} shares {mount.source} with its source (lxc.mount.entry)"
+            access = "but only for reading" if mount.is_read_only else "and both can write there"
+            change.warn(f"{shares}, {access}")
+            has_conflict |= not mount.is_read_only and not mount.is_file
     for key, value in conf.raw_lines:
-        source = re.match(r"/(?!(dev|proc|sys)[/\s])\S*", value)
-        if key == "lxc.mount.entry" and source:
-            change.warn(f"VM {clone_id} shares {source[0]} on the host with its source ({key})")
-            fields = value.split()  # as in fstab
-            options = fields[3].split(",") if len(fields) > 3 else []
-            has_conflict |= "ro" not in options and "create=file" not in options
         if re.fullmatch(r"lxc\.net\.\d+\.type", key) and value == "phys":
             cause = f"VM {clone_id} has its source's physical network card ({key}: {value})"
             change.warn(f"{cause}; only one container at a time can run with that card")
@@ -1046,6 +1080,18 @@ def warn_of_inherited_settings(change: Change, clone_id: int, ip: str) -> bool:
         if re.search(r"(?im)^[ \t]*\[ipset +ipfilter-net0\]", rules):
             change.warn(f"VM {clone_id} has its source's ipfilter-net0, which blocks a new address")
     return has_conflict and not conf.is_template  # a template never runs
+
+
+def passed_disks(conf: Section) -> list[str]:
+    """Return the host's disks to which a container can write. A device node ignores `ro`."""
+    paths = [mount.source for mount in conf.raw_mounts()]
+    for key, value in conf.values.items():
+        if re.fullmatch(r"dev\d+", key):
+            options = parse_properties(value, default_key="path")
+            if not BOOLEANS.get(options.get("deny-write", "").lower()):
+                paths.append(options.get("path", ""))
+    disk = r"/dev/(sd|x?vd|nvme|mmcblk|md|dm-|zd|d?rbd|disk/|zvol/|mapper/(?!control$))"
+    return [path for path in paths if re.match(disk, path)]
 
 
 def why_guest_may_set_address(conf: Section, clone_ip: str) -> str | None:
@@ -2365,7 +2411,7 @@ def wait_for_other_process(operation: Operation) -> Result:
     if operation.clone_id:
         body["data"] = Cloned(vm_id=operation.clone_id, started=False)
         body["error"] += f"; {stray_volumes(operation.clone_id)}"
-        body["error"] += "; the clone may have its source's address"
+        body["error"] += "; the clone may have its source's address, and the setting onboot"
     body["error"] += f"; {may_stay_locked(operation.vm_id)}"
     return Result(500, body)
 

@@ -1828,11 +1828,12 @@ STATIC_IPV6 = {"running": True, "net0": "name=eth0,bridge=vmbr0,ip=dhcp,ip6=fd00
 DHCP_NET = {"ip": "dhcp"}
 STATIC_NET = {"ip": "192.0.2.21/24", "gw": "192.0.2.1"}
 SHARES_21 = Mentions("VM 105 shares 192.0.2.21 with VM 104")
+NOT_STARTED = Mentions("VM 105 was not started", "conflict")
 
 
 def held_back(*warnings):
     """Return the `data` of clone 105, which stays stopped with these warnings of a conflict."""
-    return warned(list(warnings), STOPPED_CLONE)
+    return warned([*warnings, NOT_STARTED], STOPPED_CLONE)
 
 
 @table(
@@ -1899,7 +1900,7 @@ def test_a_clone_is_started_unless_its_address_is_in_use(
 
     data = {"vm_id": 105, "started": started}
     if warning:
-        data["warnings"] = [warning]
+        data["warnings"] = [warning] if started else [warning, NOT_STARTED]
     assert_success(response, "Cloned VM 104 to new VM 105 (test_clone)", data)
     assert api.host.is_running(105) == started
     assert api.host.snapshots(104) == [], "the temporary snapshot is removed"
@@ -1916,7 +1917,10 @@ def test_a_clone_is_started_unless_its_address_is_in_use(
     {
         "the same address": (
             "192.0.2.20/24",
-            {"started": False, "warnings": [Mentions(107, 105, "192.0.2.20")]},
+            {
+                "started": False,
+                "warnings": [Mentions(107, 105, "192.0.2.20"), Mentions("not started")],
+            },
         ),
         "another address": ("192.0.2.21/24", {"started": True}),
     },
@@ -1967,8 +1971,8 @@ SOURCE_HAS_STOPPED = Mentions("source VM 104 has stopped", "start it")
 @table(
     "parameters, warnings, data",
     {
-        "its address": ({}, [SHARES_21], STOPPED_CLONE),
-        "start false": ({"start": False}, [SHARES_21], STOPPED_CLONE),
+        "its address": ({}, [SHARES_21, NOT_STARTED], STOPPED_CLONE),
+        "start false": ({"start": False}, [SHARES_21, NOT_STARTED], STOPPED_CLONE),
         "start true": ({"start": True}, [SHARES_21], STARTED_CLONE),
         "another address": ({"ip": "192.0.2.22/24"}, [], STARTED_CLONE),
     },
@@ -2071,6 +2075,63 @@ def test_a_clone_that_cannot_lose_onboot_is_incomplete(api):
     api.host.inject("set", 105, stderr="it failed\n")
     details = Mentions("192.0.2.21, and the setting onboot")
     assert_error(change(api, "clone"), 500, "incomplete", details=details, data=STOPPED_CLONE)
+
+
+NO_ETC = "WARNING: /etc not present in CT, is the rootfs mounted?\n"
+BROKEN_COPY = {"works": True, "exit_status": 0, "stdout": NO_ETC}
+
+
+@on_both_nodes
+@table(
+    "command, vm_id, fault, error, onboot",
+    {
+        "the copy is broken": ("clone", 104, BROKEN_COPY, Mentions("/etc"), "0"),
+        "the pool": ("pveum", 105, {"stderr": "it failed\n"}, "it failed", "0"),
+        "only the start": ("start", 105, {"stderr": "it failed\n"}, "it failed", "1"),
+        "pct clone": ("clone", 104, {"works": True, "stderr": "it failed\n"}, "it failed", "1"),
+    },
+)
+def test_a_clone_that_fails_between_copy_and_start_loses_onboot(
+    cluster, node, command, vm_id, fault, error, onboot
+):
+    cluster.host.add(104, node=node, running=True, onboot=1)
+    cluster.host.add_to_pool("web")
+    cluster.host.inject(command, vm_id, **fault)
+    response = change(cluster, "clone", pool="web", start=True)
+    assert_error(response, 500, "incomplete", error=error, details=TEXT, data=STOPPED_CLONE)
+    assert (cluster.host.config(105)["onboot"], cluster.host.config(104)["onboot"]) == (onboot, "1")
+    assert ("VM 105 has lost onboot" in response.body["details"]) == (onboot == "0")
+
+
+def test_a_clone_loses_onboot_if_the_addresses_cannot_be_read(start):
+    api = start(constants={"OUTAGE_SECONDS": 0})
+    api.host.add_many([104, 106], onboot=1, net0=static_net("192.0.2.21"))
+    api.host.config_path(106).unlink()
+    api.host.config_path(106).mkdir()  # reading it fails
+    assert_error(change(api, "clone"), 500, "incomplete", details=TEXT, data=STOPPED_CLONE)
+    assert api.host.changes()[1:] == ["pct set 105 --onboot 0"]
+
+
+def test_a_failed_clone_that_cannot_lose_onboot_keeps_its_first_error(api):
+    api.host.add(104, onboot=1)
+    api.host.inject("clone", 104, **BROKEN_COPY)
+    api.host.inject("set", 105, stderr="it failed\n")
+    error, details = Mentions("/etc"), Mentions("VM 105 may keep onboot", "it failed")
+    response = change(api, "clone")
+    assert_error(response, 500, "incomplete", error=error, details=details, data=STOPPED_CLONE)
+
+
+def test_a_container_that_takes_the_clones_id_keeps_onboot(api):
+    api.host.add(104, running=True, onboot=1)
+    assert clone_while_its_id_is_taken(api).body["outcome"] == "nothing_done"
+    assert "pct set 105 --onboot 0" not in api.host.changes()
+
+
+def test_the_operation_of_a_clone_says_that_it_was_held_back(api):
+    api.host.add(104, **STATIC)
+    assert change(api, "clone", headers=ASYNC).status == 202
+    (row,) = wait_for_states(api, ["done"])
+    assert row["warnings"] == [SHARES_21, NOT_STARTED]
 
 
 def test_the_warnings_name_all_shared_addresses_and_no_other(api):
@@ -2297,7 +2358,9 @@ def test_a_single_host_prefers_an_address_other_than_loopback(start_with_mounts,
     api.host.add(104)
     assert get_data(api, "/resource/cluster/status")["nodes"][0]["address"] == address
     response = change(api, "clone", ip="192.0.2.9/24", gateway="192.0.2.1", start=False)
-    warnings = [Mentions("shares 192.0.2.9 with node")] if address == "192.0.2.9" else []
+    warnings = (
+        [Mentions("shares 192.0.2.9 with node"), NOT_STARTED] if address == "192.0.2.9" else []
+    )
     assert_success(response, CLONED, warned(warnings, STOPPED_CLONE))
 
 
@@ -2448,6 +2511,7 @@ def test_an_unmanaged_clone_stays_stopped_although_it_got_an_address(api):
         "names that begin like the kernel's": (
             [": /dev-data a", ": /system b"], ["/dev-data", "/system"]
         ),
+        "NFS": ([": nas:/srv a", ": [fd00::9]:/ b"], ["nas:/srv", "[fd00::9]:/"]),
         "the kernel's file systems": (
             [": /dev/dri dev/dri", ": /proc/sys a", ": /sys b", ": tmpfs tmp"], []
         ),
@@ -2475,6 +2539,55 @@ def test_a_raw_mount_that_is_read_only_or_a_file_is_only_a_warning(api, entries,
     warnings = [Mentions(105, entry.split()[0]) for entry in entries]
     data = held_back(*warnings) if is_conflict else warned(warnings, STARTED_CLONE)
     assert_success(change(api, "clone"), CLONED, data)
+
+
+@table(
+    "entry, access",
+    {
+        "a directory": ("/srv/a a none bind", "both can write"),
+        "a file": ("/srv/a a none bind,create=file", "both can write"),
+        "read-only": ("/srv/a a none bind,ro", "only for reading"),
+        "read-only NFS": ("nas:/srv a nfs ro", "only for reading"),
+    },
+)
+def test_a_raw_mounts_warning_says_whether_both_can_write(api, entry, access):
+    api.host.add(104, lines=[f"lxc.mount.entry: {entry}"])
+    data = warned([Mentions(entry.split()[0], access)], STARTED_CLONE)
+    assert_success(change(api, "clone", start=True), CLONED, data)
+
+
+@table(
+    "line",
+    {
+        "devN": "dev0: {}",
+        "devN with options": "dev12: gid=6,path={},deny-write=0",
+        "a raw mount": "lxc.mount.entry: {} dev/a none bind,ro,optional,create=file",
+    },
+)
+@pytest.mark.parametrize(
+    "name",
+    ["sdb1", "vda", "nvme0n1", "md0", "dm-3", "disk/by-id/ata-1", "mapper/vg-a", "zvol/tank/a"],
+)
+def test_a_passed_disk_is_a_conflict(api, line, name):
+    api.host.add(104)
+    api.host.append_to_config(104, line.format(f"/dev/{name}"))
+    warning = Mentions(105, f"/dev/{name}", "both can write")
+    assert_success(change(api, "clone"), CLONED, held_back(warning))
+
+
+@table(
+    "line",
+    {
+        "it denies writes": "dev0: /dev/sdb,deny-write=1",
+        "the device mapper's control": "dev0: /dev/mapper/control",
+        "a graphics card": "dev0: /dev/dri/renderD128,gid=104",
+        "a raw mount": "lxc.mount.entry: /dev/mapper/control a none bind,create=file",
+    },
+)
+def test_another_passed_device_is_harmless(api, line):
+    api.host.add(104)
+    api.host.append_to_config(104, line)
+    assert_success(change(api, "clone"), CLONED, STARTED_CLONE)
 
 
 @pytest.mark.parametrize("line", ["lxc.mount.entry: /srv/a a none bind", "lxc.net.1.type: phys"])
@@ -8475,7 +8588,7 @@ def test_a_change_that_the_daemons_end_has_cut_off_may_have_left_a_lock(start, k
     before_the_lock = error.partition("locked")[0]
     assert before_the_lock == Mentions("inspect the container")
     assert (before_the_lock == STRAY_VOLUME) == (kind == "clone")
-    assert ("may have its source's address" in error) == (kind == "clone")
+    assert ("its source's address, and the setting onboot" in error) == (kind == "clone")
     assert "pct unlock" not in error
 
 
