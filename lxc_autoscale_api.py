@@ -738,6 +738,7 @@ def clone(
     has_conflict = inherits_conflict or bool(conflicts)
     started = not has_conflict if start is None else start
     if started:
+        change.free_source()
         set_power(change, START, new_vm_id)
     elif has_conflict:
         change.warn(f"VM {new_vm_id} was not started; resolve each conflict before you start it")
@@ -1286,8 +1287,10 @@ def set_power(change: Change, command: Command, vm_id: int, **options: Any) -> N
     if is_settled(change, vm_id, runs):
         change.warn(already)
         return
-    if runs:
-        time.sleep(change.read(seconds_until_firewall_is_loaded, vm_id))
+    if runs and (seconds := change.read(seconds_until_firewall_is_loaded, vm_id)):
+        change.set_busy(False)
+        time.sleep(seconds)
+        operations.wait_for_slot(change.operation)
     try:
         step = change.pct(command, vm_id=vm_id, **options)
         wait_until(change, vm_id, runs, step, options.get("timeout", 0))
@@ -1492,12 +1495,12 @@ def failure(error: ApiError, outcome: Outcome) -> Result:
 class Change:
     """What an endpoint works with: it runs commands, and remembers them for the outcome rule."""
 
-    def __init__(self, vm_id: int, before: Containers, set_busy: Callable[[bool], None]) -> None:
-        self.vm_id = vm_id
+    def __init__(self, operation: Operation, before: Containers) -> None:
+        self.operation = operation
+        self.vm_id = operation.vm_id
         self.before = before  # the container and, for a clone, the new one
-        self.ct = before[vm_id]
+        self.ct = before[self.vm_id]
         self.nodes = {ct.vm_id: ct.node for ct in before.values()}  # where each was last seen
-        self.set_busy = set_busy  # tells the queue that a command begins, or that it only waits
         self.steps: list[Step] = []  # the commands that were started and not undone
         self.warnings: list[str] = []
         self.repairs: list[str] = []  # commands that are left for an administrator
@@ -1514,6 +1517,17 @@ class Change:
 
     def warn(self, text: str) -> None:
         self.warnings.append(text)
+
+    def set_busy(self, is_busy: bool) -> None:
+        """Tell the queue that a command begins, or that the change only waits."""
+        operations.set_busy(self.operation, is_busy)
+
+    def free_source(self) -> None:
+        """Let the next change have a clone's source, unless that needs a repair."""
+        if not self.repairs:
+            del self.before[self.vm_id]  # its locks and snapshots may now be the next clone's
+            self.operation.has_freed_source = True
+            operations.schedule()
 
     def pct(self, command: Command, *arguments: object, vm_id: int = 0, **options: object) -> Step:
         """Run `pct COMMAND ID ARGUMENTS --OPTION VALUE`, without the options that are None."""
@@ -1684,7 +1698,7 @@ class Change:
     def how_to_repair(self, now: Containers, locked: list[Container], repairs: list[str]) -> str:
         """Return the end of the advice: the commands that unlock the container, and the repairs."""
         # The repairs follow a source that has moved, but a locked clone stays on its node.
-        moved_to = now[self.vm_id].moved_to if now and repairs else ""
+        moved_to = now[self.vm_id].moved_to if self.vm_id in now and repairs else ""
         where = f"When no task is using VM {self.vm_id}, run on node '{moved_to or self.node.name}'"
         if any(ct.conf.lock == "rollback" for ct in locked):
             line = " && ".join([self.rollback_repair, *repairs])
@@ -1773,6 +1787,8 @@ class Operation:
     is_async: bool = False  # it begins even if no client waits for it
     waiters: set[Callable[[], bool]] = field(default_factory=set)  # is the client disconnected?
     busy_since: float | None = None  # its last command began then; None while it only waits
+    slot_request: threading.Event | None = None  # once it has asked for a second command slot
+    has_freed_source: bool = False  # a clone no longer needs its vm_id
     macs: set[str] | None = None  # of its container on arrival, if that existed
     creators: list[Operation] = field(default_factory=list)  # pending clones with its vm_id
     has_taken_id: bool = False  # its clone_id is in use, and no deletion is going to free it
@@ -1791,6 +1807,10 @@ class Operation:
     @property
     def vm_ids(self) -> list[int]:
         return [self.vm_id, self.clone_id] if self.clone_id else [self.vm_id]
+
+    @property
+    def held_ids(self) -> list[int]:
+        return self.vm_ids[1:] if self.has_freed_source else self.vm_ids
 
     @property
     def arguments(self) -> JSON:
@@ -1844,7 +1864,7 @@ def carry_out(operation: Operation) -> Result:
         record_begun(operation)
     except ApiError as error:
         return failure(error, NOTHING_DONE)
-    change = Change(vm_id, before, partial(operations.set_busy, operation))
+    change = Change(operation, before)
     return change.apply(route.call, operation.arguments | confined)
 
 
@@ -1929,8 +1949,8 @@ def commands_in_the_way(operation: Operation, busy: list[Operation], limit: int)
     """Return those of the busy operations whose commands leave no room for this one."""
     slow_before = time.monotonic() - SLOW_SECONDS
     recent = [each for each in busy if (each.busy_since or 0) > slow_before]
-    if operation.route.is_heavy:
-        heavy = [each for each in busy if each.route.is_heavy]
+    if operation.route.is_heavy and not operation.slot_request:  # a second slot is for a start
+        heavy = [each for each in busy if each.route.is_heavy and not each.slot_request]
         if len(heavy) >= max(1, limit * 3 // 4):  # the rest is for power and scaling
             return heavy
     elif len(busy) - len(recent) >= limit and operation.arrived < slow_before:
@@ -2031,9 +2051,15 @@ class OperationQueue:
         """Go through the queue in order of arrival: begin what may begin, end what never will."""
         with self.lock:
             now = time.monotonic()
-            holders = {vm_id: each for each in self.running for vm_id in each.vm_ids}
+            holders = {vm_id: each for each in self.running for vm_id in each.held_ids}
             busy = [each for each in self.running if each.busy_since is not None]
             limit = config.proxmox.max_commands or max(4, 2 * (os.cpu_count() or 1))
+            for operation in self.running:  # those that need a slot again come before the queue
+                slot = operation.slot_request
+                if slot and not slot.is_set() and not commands_in_the_way(operation, busy, limit):
+                    operation.busy_since = now
+                    busy.append(operation)
+                    slot.set()
             for operation in list(self.waiting):
                 vm_ids = operation.vm_ids
                 ahead = [holders[vm_id] for vm_id in vm_ids if vm_id in holders]
@@ -2087,6 +2113,12 @@ class OperationQueue:
             operation.busy_since = time.monotonic() if is_busy else None
             if was_busy and not is_busy:
                 self.schedule()
+
+    def wait_for_slot(self, operation: Operation) -> None:
+        """Wait until an operation that has given up its command slot may run a light command."""
+        operation.slot_request = threading.Event()
+        self.schedule()
+        operation.slot_request.wait()
 
     def reserve_id(self, operation: Operation, candidates: Iterable[int], where: str) -> None:
         """Give a clone the first id that no other operation is using."""
@@ -4243,7 +4275,8 @@ def require_pool(name: str) -> ResourcePools:
 def seconds_until_firewall_is_loaded(vm_id: int) -> float:
     """A start does not load a container's rules, and a clone's have only just been written."""
     name = f"firewall/{vm_id}.fw"
-    if not re.search(r"(?im)^[ \t]*enable:[ \t]*1", _read_pve(name, may_wait=False)):
+    enabled = r"(?im)^[ \t]*enable[ \t]*:[ \t]*(1|true|yes|on)"
+    if not re.search(enabled, _read_pve(name, may_wait=False)):
         return 0
     age = max(0, time.time() - os.stat(pve_path(name)).st_mtime)  # the clock may be set back
     return max(0, FIREWALL_SECONDS - age)

@@ -2942,6 +2942,9 @@ def add_firewall(host, vm_id, text=FIREWALL, age=0):
         "a clone of a source with old rules": ("clone", FIREWALL, 3600),
         "a start": ("start", FIREWALL, 0),
         "written by hand": ("start", "[options]\n  Enable:1 # on\n", 0),
+        "true": ("start", "[OPTIONS]\nenable: true\n", 0),
+        "yes": ("start", "[OPTIONS]\nenable: yes\n", 0),
+        "on, and a space before the colon": ("start", "[OPTIONS]\nenable : on\n", 0),
         "the clock was set back": ("start", FIREWALL, -3600),
     },
 )
@@ -2962,6 +2965,7 @@ def test_a_start_waits_for_the_firewall(start, kind, text, age):
     {
         "the rules are loaded": ("start", {}, FIREWALL, 3600),
         "the firewall is off": ("start", {}, "[OPTIONS]\nenable: 0\n# enable: 1\n", 0),
+        "it is off in words": ("start", {}, "[OPTIONS]\nenable : off\n", 0),
         "it runs already": ("start", RUNNING, FIREWALL, 0),
         "a stop": ("stop", RUNNING, FIREWALL, 0),
     },
@@ -2973,13 +2977,81 @@ def test_nothing_else_waits_for_the_firewall(start, kind, container, text, age):
     assert (change(api, kind).status, api.host.is_running(104)) == (200, kind == "start")
 
 
-def test_a_start_keeps_its_command_slot_while_it_waits_for_the_firewall(start):
-    api = start(constants={"FIREWALL_SECONDS": 1}, proxmox={"max_commands": 1})
-    api.host.add_many([104, 106])
+@pytest.mark.parametrize("kind", ["start", "clone"])
+def test_the_wait_for_the_firewall_holds_no_command_slot(start, kind):
+    constants = {"FIREWALL_SECONDS": 3600, "SLOW_SECONDS": 600}
+    api = start(constants=constants, proxmox={"max_commands": 1})
+    api.host.add(104)
+    add_firewall(api.host, 104)
+    assert change(api, kind, headers=ASYNC).status == 202
+    wait_until_it_only_waits(api)
+
+
+def test_the_clones_of_one_source_wait_for_their_firewalls_side_by_side(start):
+    api = start(constants={"FIREWALL_SECONDS": 3600}, proxmox={"max_commands": 1})
+    api.host.add(104, template=1)
+    add_firewall(api.host, 104)
+    for vm_id in 105, 106, 107:
+        assert change(api, "clone", new_vm_id=vm_id, headers=ASYNC).status == 202
+    assert change(api, "stop", 105, headers=ASYNC).status == 202
+    assert change(api, "set").status == 200
+    assert [row["state"] for row in operations(api)] == ["done", "running", "running", "running"]
+    assert [row["state"] for row in operations(api, 105)] == ["waiting", "running"]
+
+
+def test_after_the_firewall_a_start_takes_the_next_free_slot(start):
+    constants = {"FIREWALL_SECONDS": 1, "SLOW_SECONDS": 600}
+    api = start(constants=constants, proxmox={"max_commands": 1})
+    api.host.add_many([104, 106, 107])
     add_firewall(api.host, 104, age=-3600)
-    assert change(api, "start", headers=ASYNC).status == 202
-    assert change(api, "start", 106).status == 200
-    assert api.host.changes() == ["pct start 104", "pct start 106"]
+    with api.host.hold("set", 106):
+        with api.host.hold("set", 104):
+            for kind, vm_id in ("set", 104), ("start", 104), ("set", 106), ("set", 107):
+                assert change(api, kind, vm_id, headers=ASYNC).status == 202
+        api.host.wait_until_held("set", 106)
+        time.sleep(2)  # the wait for the firewall ends meanwhile
+        assert not api.host.is_running(104)
+    wait_for_states(api, ["done"], 107)
+    assert api.host.changes()[2:] == ["pct start 104", "pct set 107 --cores 1"]
+
+
+def test_after_the_firewall_a_clones_start_is_a_light_command(start):
+    """Of two slots, heavy commands may have only one."""
+    constants = {"FIREWALL_SECONDS": 1, "SLOW_SECONDS": 600}
+    api = start(constants=constants, proxmox={"max_commands": 2})
+    api.host.add_many([104, 106])
+    add_firewall(api.host, 104)
+    with api.host.hold("snapshot", 106):
+        with api.host.hold("clone", 104):
+            assert change(api, "clone", headers=ASYNC).status == 202
+            assert change(api, "snapshot", 106, headers=ASYNC).status == 202
+        wait_for_states(api, ["done"])
+
+
+def test_a_failed_start_does_not_advise_to_repair_the_next_clones_source(api):
+    api.host.add(104, running=True)
+    api.host.inject("start", 105, stderr="startup for container '105' failed\n")
+    with contextlib.ExitStack() as second_copy:
+        with api.host.hold("start", 105):
+            first = api.background(change, api, "clone")
+            api.host.wait_until_held("start", 105)
+            second_copy.enter_context(api.host.hold("clone", 104))
+            second = api.background(change, api, "clone", new_vm_id=106)
+            api.host.wait_until_held("clone", 104)
+        assert_error(first.result(), 500, "incomplete", details=TEXT, data=STOPPED_CLONE)
+    assert not re.search("unlock|delsnapshot|VM 104", first.result().body["details"])
+    assert_success(second.result(), TEXT, {"vm_id": 106, "started": True})
+
+
+def test_a_clone_keeps_a_source_that_needs_a_repair(api):
+    api.host.add(104, running=True)
+    api.host.inject("delsnapshot", 104, stderr="snapshot is busy\n")
+    with api.host.hold("start", 105):
+        assert change(api, "clone", headers=ASYNC).status == 202
+        api.host.wait_until_held("start", 105)
+        assert change(api, "set", headers=ASYNC).status == 202
+        assert [row["state"] for row in operations(api)] == ["waiting", "running"]
+    wait_for_states(api, ["done", "done"])
 
 
 def test_a_refused_clone_that_has_only_sorted_the_file_is_nothing_done(api):
