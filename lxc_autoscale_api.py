@@ -127,6 +127,7 @@ SLOW_SECONDS = 30  # after which a command no longer counts against proxmox.max_
 FIREWALL_SECONDS = 12  # for Proxmox to load a container's firewall; it does so every 10 s
 STATE_SECONDS = 3  # for a container to run or have stopped after its command
 HA_SECONDS = 300  # the same, if Proxmox HA has to do it
+DOWN_SECONDS = 5  # for which a backup, migration or reboot may have a container down and unlocked
 CERTIFICATE_SECONDS = 60  # after which the certificate is read again
 HEALTH_SECONDS = 10  # for which the result of a health check is cached
 ID_REUSE_SECONDS = 60  # before the id of a deleted container is given to a clone
@@ -1257,14 +1258,27 @@ def shut_down_container(change: Change, vm_id: int, timeout: int = 60) -> None:
 
 @Endpoint("POST", "/power/reboot", "Rebooted VM {vm_id}")
 def reboot_container(change: Change, vm_id: int, timeout: int = 300) -> None:
-    """Reboot a container, with a hard stop if it is still running after the timeout.
+    """Reboot a container.
 
-    `pct` does not report that hard stop. So every successful reboot that takes at least `timeout`
-    seconds gets a warning, even if only the start was slow.
+    It is killed if it still runs after the timeout, which `pct` does not report. So every reboot
+    that takes at least `timeout` seconds gets a warning, even if only the start was slow.
+
+    An application container (one with `entrypoint`) is never killed. It gets a graceful shutdown
+    and then a start; if the shutdown fails, so does the request.
     """
-    change.ct.refuse_if_locked(harmless="mounted")  # pct would stop it, and then fail to start it
-    if change.ct.runs and (ha := ha_state(vm_id)):
-        refuse_restart_under_ha(change.ct, ha, harmless="mounted")
+    ct = change.ct
+    is_application = "entrypoint" in ct.conf.values  # its program often misses the signal
+    harmless = None if is_application else "mounted"  # pct shutdown accepts no lock
+    ct.refuse_if_locked(harmless)  # pct reboot would stop it, and then fail to start it
+    if ct.runs and (ha := ha_state(vm_id)):
+        refuse_restart_under_ha(ct, ha, harmless)
+    if is_application:
+        if not ct.runs:
+            raise ApiError(409, f"VM {vm_id} is not running")
+        change.should_run = True
+        shut_down_container(change, vm_id, timeout)
+        start_container(change, vm_id)
+        return
     started = time.monotonic()
     step = change.pct(REBOOT, timeout=timeout)
     if time.monotonic() - started >= timeout:
@@ -1313,11 +1327,27 @@ def is_settled(change: Change, vm_id: int, runs: bool) -> bool:
     """Return whether a container is in a state; raise if it is only stopped for a task."""
     if runs:
         return wait_out_start(change, vm_id).has_processes
-    ct = change.fetch_power_state(vm_id)
-    if not ct.runs and ct.conf.lock in RESTARTING_LOCKS:
-        reason = f"is locked ({ct.conf.lock}), and that task may start it again"
-        raise ApiError(409, f"VM {ct.vm_id} {reason}; retry when the task has ended")
-    return not ct.runs
+    may_come_back = False
+    for _ in attempts(DOWN_SECONDS, POLL_SECONDS):
+        ct = change.fetch_power_state(vm_id)
+        if ct.runs:
+            return False
+        if ct.conf.lock in RESTARTING_LOCKS:
+            reason = f"is locked ({ct.conf.lock}), and that task may start it again"
+            raise ApiError(409, f"VM {ct.vm_id} {reason}; retry when the task has ended")
+        may_come_back = may_come_back or change.read(may_have_just_run, ct)
+        if not may_come_back:
+            break
+        change.set_busy(False)
+    return True
+
+
+def may_have_just_run(ct: Container) -> bool:
+    """A task writes a container's file when it sets or removes its lock."""
+    report = reports(ct.vm_id).containers.get(ct.vm_id)
+    if report and report.runs and is_recent(report.time):
+        return True
+    return is_modified_since(ct, time.time() - DOWN_SECONDS)
 
 
 def wait_out_start(change: Change, vm_id: int) -> Container:
@@ -4462,13 +4492,13 @@ def reported_usage(ct: Container, runs: bool | None, report: ContainerReport | N
 
 
 @in_time
-def is_modified_since(ct: Container, report_time: int) -> bool:
-    """Return whether a container's configuration file is at least as new as a recent report."""
+def is_modified_since(ct: Container, recent_time: float) -> bool:
+    """Return whether a container's configuration file was written at that time or later."""
     try:
         modified = os.stat(pve_path(f"nodes/{ct.node.name}/lxc/{ct.vm_id}.conf")).st_mtime
     except FileNotFoundError:  # Proxmox is replacing it
         return True
-    return report_time <= modified and is_recent(modified)  # the clock may be set back
+    return recent_time <= modified and is_recent(modified)  # the clock may be set back
 
 
 measuring_lock = threading.Lock()

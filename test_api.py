@@ -139,6 +139,7 @@ def start(fork_server, hosts_directory):
             "RECORDS": str(host.directory / "default-records"),
             "POLL_SECONDS": 0.02,
             "TICK_SECONDS": 0.02,
+            "DOWN_SECONDS": 0.2,
             "REPORT_SECONDS": REPORT_SECONDS,
             **(constants or {}),
         }
@@ -384,6 +385,7 @@ LIMITS = {
     "FIREWALL_SECONDS": 12,
     "STATE_SECONDS": 3,
     "HA_SECONDS": 300,
+    "DOWN_SECONDS": 5,
     "CERTIFICATE_SECONDS": 60,
     "HEALTH_SECONDS": 10,
     "ID_REUSE_SECONDS": 60,
@@ -411,6 +413,7 @@ def test_the_limits_that_tests_patch_have_their_documented_values():
 
 RUNNING = {"running": True}
 RUNNING_UNDER_HA = {"running": True, "ha": "started"}
+APPLICATION = {"running": True, "entrypoint": "/start.sh"}
 SHELL_TEXT = '$HOME; `id` "x"\n\'\\'
 CLONED = "Cloned VM 104 to new VM 105 (web)"
 ROLLED_BACK = "Rolled back VM 104 to snapshot 'old'"
@@ -612,6 +615,16 @@ CASES = {
         ["pct reboot 104 --timeout 70"],
         "Rebooted VM 104", True,
     ),
+    "reboot of an application container": Case(
+        "reboot", {}, APPLICATION,
+        ["pct shutdown 104 --timeout 300 --forceStop 0", "pct start 104"],
+        "Rebooted VM 104", True,
+    ),
+    "reboot of an application container under HA": Case(
+        "reboot", {"timeout": 70}, {**APPLICATION, "ha": "started"},
+        ["ha-manager crm-command stop ct:104 70", "ha-manager set ct:104 --state started"],
+        "Rebooted VM 104", True,
+    ),
 }  # fmt: skip
 on_both_nodes = table("node", {"local": "pve1", "remote": "pve2"})
 
@@ -674,6 +687,13 @@ def test_an_endpoint_declares_the_effect_of_its_commands(start, path):
         "stop while locked": ("stop", {**RUNNING, "lock": "backup"}, ["pct stop 104"], "backup"),
         "reboot while locked": ("reboot", {**RUNNING, "lock": "backup"}, [], "backup"),
         "reboot while stopped": ("reboot", {}, ["pct reboot 104 --timeout 300"], "not running"),
+        "reboot of a stopped application": ("reboot", {"entrypoint": "/a"}, [], "not running"),
+        "reboot of a mounted application": (
+            "reboot",
+            {**APPLICATION, "lock": "mounted"},
+            [],
+            "mounted",
+        ),
     },
 )
 def test_the_containers_state_can_forbid_a_change(cluster, node, kind, container, commands, fact):
@@ -715,6 +735,22 @@ def test_a_reboot_that_reaches_its_timeout_warns_of_a_kill(cluster, node, kind, 
         host.wait_until_held(kind, 104)
         time.sleep(1)
     assert_success(request.result(), TEXT, warned(warnings))
+
+
+def test_a_reboot_fails_rather_than_kill_an_application_container(api):
+    api.host.add(104, **APPLICATION)
+    api.host.inject("shutdown", 104, stderr="container did not stop\n")
+    response = change(api, "reboot", timeout=7)
+    assert_error(response, 409, "incomplete", error="container did not stop", details=TEXT)
+    assert api.host.changes() == ["pct shutdown 104 --timeout 7 --forceStop 0"]
+    assert api.host.is_running(104)
+
+
+def test_a_reboot_that_leaves_an_application_container_stopped_says_so(api):
+    api.host.add(104, **APPLICATION)
+    api.host.inject("start", 104, stderr="CT is locked (backup)\n", lock="backup")
+    details = Mentions("VM 104 is stopped", "run on node 'proxmox': pct start 104")
+    assert_error(change(api, "reboot"), 409, "incomplete", details=details)
 
 
 def test_a_command_inherits_only_the_path(start):
@@ -812,6 +848,59 @@ def wait_until_it_only_waits(api):
 
 
 ONE_COMMAND = {"proxmox": {"max_commands": 1}, "constants": {"SLOW_SECONDS": 600}}
+
+
+def add_stopped_container(host, file_age, report=None, **options):
+    host.add(104, **options)
+    os.utime(host.config_path(104), (time.time() - file_age,) * 2)
+    if report is not None:
+        host.report_container(104, **report)
+
+
+PATIENT = {"proxmox": {"max_commands": 1}, "constants": {"SLOW_SECONDS": 600, "DOWN_SECONDS": 600}}
+
+
+@pytest.mark.parametrize("kind", ["stop", "shutdown"])
+@table("file_age, report", {"a new file": (0, None), "it was running": (900, {})})
+@table("node", {"a reboot": "pve1", "a migration": "pve2"})
+def test_a_stop_catches_a_container_that_is_only_down_for_a_moment(
+    start, kind, file_age, report, node
+):
+    api = start(nodes=NODES, **PATIENT)
+    add_stopped_container(api.host, file_age, report)
+    request = api.background(change, api, kind)
+    wait_until_it_only_waits(api)
+    api.host.migrate(104, node)
+    api.host.set_running(104, True)
+    assert_success(request.result(), TEXT)
+    assert api.host.changes(node)[-1].startswith(f"pct {kind} 104")
+    assert not api.host.is_running(104)
+
+
+def test_a_stop_is_refused_if_a_task_locks_the_container_while_it_looks(start):
+    api = start(**PATIENT)
+    api.host.add(104)
+    request = api.background(change, api, "stop")
+    wait_until_it_only_waits(api)
+    api.host.append_to_config(104, "lock: migrate")
+    assert_error(request.result(), 409, "nothing_done", error=Mentions("migrate"))
+
+
+def test_a_stop_that_found_nothing_to_stop_fails_if_the_container_comes_back(start):
+    api = start(**PATIENT)
+    api.host.add(104, running=True)
+    api.host.inject("stop", 104, stderr="CT 104 not running\n", running=False)
+    request = api.background(change, api, "stop")
+    wait_until_it_only_waits(api)
+    api.host.set_running(104, True)
+    assert_error(request.result(), 409, "nothing_done", details=TEXT)
+
+
+@table("report", {"none": None, "stopped": {"status": "stopped"}, "too old": {"age": TOO_OLD}})
+def test_a_container_that_has_long_been_stopped_is_not_waited_for(start, report):
+    api = start(**PATIENT)
+    add_stopped_container(api.host, 900, report)
+    assert_success(change(api, "stop"), "Stopped VM 104", {"warnings": [Mentions("already")]})
 
 
 @table(
