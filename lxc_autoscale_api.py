@@ -4,7 +4,7 @@
 It runs as root, and changes containers only by running Proxmox's own commands: `pct`, `ha-manager`
 for containers under Proxmox HA, and `pveum pool modify` to put a clone into a resource pool. In a
 cluster it runs them on the container's node, as root over SSH, like Proxmox's own tools. To read,
-it also runs `lvs`, `zfs get`, `df`, `dmesg`, `pvesm list` and `grep`.
+it also runs `lvs`, `zfs get`, `df`, `du`, `dmesg`, `pvesm list` and `grep`.
 
 To know all that it can do to your host, read as far as "From here on, nothing acts". Everything
 that starts a process, changes a container or writes a file other than a log is above that heading:
@@ -131,7 +131,7 @@ DOWN_SECONDS = 5  # for which a backup, migration or reboot may have a container
 CERTIFICATE_SECONDS = 60  # after which the certificate is read again
 HEALTH_SECONDS = 10  # for which the result of a health check is cached
 ID_REUSE_SECONDS = 60  # before the id of a deleted container is given to a clone
-NEW_CLONE_SECONDS = 600  # for a clone to write its inode tables
+CLAIM_SECONDS = 600  # for a clone or a grown disk to write its inode tables
 REQUEST_SECONDS = 10  # for a request to arrive, and for the TLS handshake
 KEEP_ALIVE_SECONDS = 130  # between two requests; common proxies keep a connection for 120 s
 RESPONSE_SECONDS = 30  # for the client to receive a response
@@ -415,10 +415,11 @@ def grow_disk(
     """Grow a container's disk by disk_size GB.
 
     With `current_size` (0 means none), a repeated request gets 409 once the disk has grown.
-    A growth beyond `containers.max_disk_gb` gets 400. On LVM-thin, a growth itself takes about a
-    sixtieth of the added size, and gets 409 if the pool is known to have less free space than that.
-    Otherwise, adding more than the storage has free succeeds with a warning, except on thick LVM.
-    The check for free space ignores LVM's autoextend.
+    A growth beyond `containers.max_disk_gb` gets 400. On LVM-thin and NFS, a growth itself takes
+    about a sixtieth of the added size, and gets 409 if that is known not to fit beside recent
+    clones and growths. NFS 4.2 has no such cost, but is treated alike. Otherwise, adding more than
+    the storage has free succeeds with a warning, except on thick LVM. The check for free space
+    ignores LVM's autoextend.
 
     The errors `disk is already at specified size` and `unable to shrink disk size` mean that the
     disk is larger than its `size=`. If you grew it while a `rootfs` change was pending, run
@@ -440,7 +441,7 @@ def grow_disk(
     if limit and wanted > limit * GIB:
         sizes = f"{disk} of VM {vm_id} has {now} GB, and may have at most {limit} GB"
         raise ApiError(400, f"Invalid disk_size: {sizes} (containers.max_disk_gb)")
-    warnings = check_room_to_grow(change.node, change.ct.conf.disks[disk], disk_size)
+    warnings = claim_room_to_grow(change, change.ct.conf.disks[disk], disk_size)
     new_size = f"+{disk_size}G"
     if current_size:  # an absolute size: a repeated request cannot grow it twice
         new_size = f"{wanted // 1024}K" if wanted % GIB else f"{wanted // GIB}G"
@@ -454,30 +455,26 @@ def grow_disk(
     change.warnings += warnings  # they apply only once the disk has grown
 
 
-def check_room_to_grow(node: Node, disk: Disk, added_gb: int) -> list[str]:
-    """Refuse a growth that would itself fill a thin pool; return a warning for an overbooking."""
+def claim_room_to_grow(change: Change, disk: Disk, added_gb: int) -> list[str]:
+    """Refuse a growth that would itself fill its storage; return a warning for an overbooking."""
     try:
         storage = storages().get(disk.storage or "")
         if not storage or storage.kind == "lvm":  # thick LVM reserves the new size, or refuses
             return []
         try:
-            free = fetch_free_space_or_report(node, storage)
+            free = fetch_free_space_or_report(change.node, storage)
         except ApiError:  # lvs has timed out, or could not be started
-            free = reported_free_space(node, storage.name)
+            free = reported_space(change.node, storage).free
     except ApiError:
         return []  # the free space is unknown, which is no reason to refuse
+    cost = ""
+    if storage.kind in ("lvmthin", "nfs"):
+        need = Claim(data=0, tables=added_gb * GIB / 60)
+        cost = f"; adding {added_gb} GB takes {in_unit(need.tables, GIB)} GB for inode tables"
+        claim_room(change, storage, free, need, cost, is_copy=False)
     if free is None or free >= added_gb * GIB:
         return []
-    shortage = f"storage '{storage.name}' has only {in_unit(free, GIB)} GB left"
-    if storage.kind == "lvmthin":
-        # ext4 writes inode tables of 1.6 % of the added size, mostly after pct has succeeded.
-        cost = added_gb * GIB / 60
-        shortage += f", and the growth itself takes {in_unit(cost, GIB)} GB for inode tables"
-        if free == 0:
-            shortage += f"; run lvs on node '{node.name}' to see whether the pool's data or"
-            shortage += " metadata is full, or the pool has failed"
-        if cost > free:
-            raise ApiError(409, f"The disk cannot grow by {added_gb} GB: {shortage}")
+    shortage = f"storage '{storage.name}' has only {in_unit(free, GIB)} GB left{cost}"
     return [f"The disk has grown by {added_gb} GB, but {shortage}"]
 
 
@@ -673,13 +670,15 @@ def clone(
 
     For a full clone to LVM-thin, the check for free space adds 2 % of each disk's `size=` to its
     usage, for the new file system. A usage from `lvs` usually includes that share, so there the
-    larger of the two counts. An inactive LVM-thin volume counts as having no data. A template is
-    usually inactive until its first full clone; on VE 9, so is a container that has not run since
-    the boot.
+    larger of the two counts. A template on LVM-thin is usually inactive until its first full
+    clone, so its usage is unknown; on VE 9, so is that of a container that has not run since the
+    boot.
 
     A clone that would fit can get 409 just after a deletion, if the target compresses data, or if
-    the source's usage includes zeros, deleted data (LVM-thin) or the padding of small files (ZFS).
-    So can a copy to LVM-thin of a very large disk, whose file system needs less than those 2 %.
+    the source's usage includes zeros, deleted data or the padding of small files (ZFS). So can a
+    copy to LVM-thin of a very large disk, whose file system needs less than those 2 %, and a copy
+    beside an unfinished one, whose data counts twice as far as it is written.
+
     An intact clone gets 500 if the storage ends up nearly full, or if another disk of the node
     fails during the copy. A half-made clone can leave a volume that no container shows, even after
     its deletion. Find it with `pvesm list STORAGE --vmid ID` (a directory or btrfs needs the
@@ -759,9 +758,7 @@ def copy_container(
 ) -> None:
     """Run pct clone with the checks before and after it, and put the clone into its pool."""
     is_linked = change.ct.conf.is_template and not full
-    if is_linked:
-        refuse_unless_linked_clone_fits(change)
-    targets = [] if is_linked else refuse_unless_it_fits(change, storage)
+    targets = claim_room_for_clone(change, storage, is_copy=not is_linked)
     # A copy to ZFS writes no ext4, and fails with an error if it does not fit.
     needs_check = not is_linked and {target.kind for target in targets} != {"zfspool"}
     refuse_if_ha_is_about_to_act(change.ct)
@@ -771,6 +768,7 @@ def copy_container(
         step = change.pct(
             CLONE, clone_id, hostname=hostname, storage=storage, full=full, snapname=snapshot
         )
+        operations.drop_claimed_data(change.operation)
         try:
             if step.says(COPY_KILLED):
                 raise may_be_corrupt(clone_id, "its copying process was killed", [], step.printed)
@@ -869,81 +867,118 @@ def next_id_ranges() -> tuple[list[range], list[range], str]:
     return (unrecorded if is_unique else [range(lower, upper)]), unrecorded, where
 
 
-def refuse_unless_it_fits(change: Change, target_name: str | None) -> list[Storage]:
-    """Refuse a copy that is known not to fit, and return the storages to which it goes.
+class Claim(NamedTuple):
+    """The bytes that a change may still write to a storage, which its free space does not show."""
 
-    Only thick LVM reserves space. Elsewhere pct copies until the storage is full for everybody.
+    data: float  # of a copy, until that is complete
+    tables: float  # ext4 writes its inode tables mostly after pct has succeeded
+
+
+def claim_room(
+    change: Change, storage: Storage, free: float | None, need: Claim, advice: str, is_copy: bool
+) -> None:
+    """Refuse a change that does not fit beside the claims of others, or else claim its bytes."""
+    place = f"{change.node.name}/{storage.name}" if is_local_storage(storage.name) else storage.name
+
+    def fits(room: float) -> bool:
+        return sum(need) < room if is_copy else sum(need) <= room  # a copy must not end up full
+
+    operations.drop_lapsed_claims()
+    with operations.lock:
+        claims = [each.claims[place] for each in operations.claimants if place in each.claims]
+        # What a copy has written so far counts twice, which must not refuse an autoscaler's growth.
+        claimed = sum(claim.tables + (claim.data if is_copy else 0) for claim in claims)
+        if free is None or fits(free - claimed):
+            if storage.kind != "lvm":  # thick LVM reserves the space itself
+                operations.add_claim(change.operation, place, need)
+            return
+    room = f"storage '{storage.name}', which has {in_unit(free, GIB)} GB left"
+    if fits(free):
+        room += f"; recent changes have claimed {in_unit(claimed, GIB)} GB of that"
+        room += ", for up to ten minutes after their end"
+    if free == 0 and storage.kind == "lvmthin":
+        room += f"; run lvs on node '{change.node.name}' to see whether the pool's data or"
+        room += " metadata is full, or the pool has failed"
+    kind = "clone" if change.operation.clone_id else "growth"
+    raise ApiError(409, f"The {kind} of VM {change.vm_id} does not fit on {room}{advice}")
+
+
+def claim_room_for_clone(change: Change, target_name: str | None, is_copy: bool) -> list[Storage]:
+    """Refuse a clone that may not fit, and return the storages to which it writes.
+
+    Only thick LVM reserves space. Elsewhere pct copies until the storage is full for everybody. On
+    LVM-thin, even a linked clone writes its template's missing inode tables after its start.
     """
     ct, known = change.ct, storages()
-    needs: dict[str, float] = defaultdict(int)
-    hint = ""
+    sources: dict[str, dict[str, Storage]] = defaultdict(dict)  # by target, and then by disk
     for name, disk in ct.conf.disks.items():
         source = known.get(disk.storage or "")
-        target = known.get(target_name) if target_name else source
-        if source and target:  # otherwise pct refuses the clone
-            needs[target.name] += fetch_copy_size(ct, name, source, target)
-            # pct fstrim fails on a template, whose volumes are read-only.
-            if source.kind == "lvmthin" and not ct.conf.is_template:
-                trim = f"first run this command, and do not interrupt it: pct fstrim {ct.vm_id}"
-                hint = f"; if the source has deleted much data, {trim}"
-    for name, size in needs.items():
-        is_thin = known[name].kind == "lvmthin"
-        rule = "; a copy there needs its data and 2 % of each disk's size" if is_thin else ""
-        require_room(change, known[name], size, rule + hint)
-    return [known[name] for name in needs]
+        target = known.get(target_name) if target_name and is_copy else source
+        if source and target and (is_copy or target.kind == "lvmthin"):  # pct refuses unknown ones
+            sources[target.name][name] = source
+    for name, disks in sources.items():
+        claim_room_for_disks(change, disks, known[name], is_copy)
+    return [known[name] for name in sources]
 
 
-def refuse_unless_linked_clone_fits(change: Change) -> None:
-    """On LVM-thin, each linked clone writes its template's missing inode tables after its start."""
-    since = time.time() - NEW_CLONE_SECONDS
-    new_ids = {
-        each.clone_id
-        for each in operations.remembered()
-        if each.vm_id == change.vm_id and (each.ended or 0) > since and not each.did_nothing
-    }
-    recent_clones = len(new_ids.intersection(guests()))
-    rule = "; a linked clone needs 2 % of each disk's size"
-    if recent_clones:
-        rule += f", and so does each clone of the last ten minutes ({recent_clones})"
-    for storage in storages().values():
-        disks = [disk for disk in change.ct.conf.disks.values() if disk.storage == storage.name]
-        if disks and storage.kind == "lvmthin":
-            size = sum(disk.size or 0 for disk in disks) * EXT4_OVERHEAD
-            require_room(change, storage, size * (1 + recent_clones), rule)
+def claim_room_for_disks(
+    change: Change, sources: dict[str, Storage], target: Storage, is_copy: bool
+) -> None:
+    ct, is_thin = change.ct, target.kind == "lvmthin"
+    data = tables = 0.0
+    parts = "its data and 2 %" if is_copy else "2 %"
+    advice = f"; it needs {parts} of each disk's size" if is_thin else ""
+    for disk, source in sources.items():
+        overhead = (ct.conf.size(disk) or 0) * EXT4_OVERHEAD if is_thin else 0
+        size = fetch_data_size(ct, disk, source, target, overhead) if is_copy else 0
+        if size is None:
+            size, reason = assume_data_size(ct, disk, source)
+            advice += f"; {reason}"
+        data += size
+        tables += overhead
+    # pct fstrim fails on a template, whose volumes are read-only.
+    if not ct.conf.is_template and any(each.kind == "lvmthin" for each in sources.values()):
+        trim = f"first run this command, and do not interrupt it: pct fstrim {ct.vm_id}"
+        advice += f"; if the source has deleted much data, {trim}"
+    free = fetch_free_space_or_report(ct.node, target)
+    if free is None and is_thin:
+        change.warn(f"Could not check with lvs whether the clone fits on storage '{target.name}'")
+    claim_room(change, target, free, Claim(data, tables), advice, is_copy)
 
 
-def require_room(change: Change, storage: Storage, size: float, explanation: str) -> None:
-    free = fetch_free_space_or_report(change.node, storage)
-    if free is None and storage.kind == "lvmthin":
-        change.warn(f"Could not check with lvs whether the clone fits on storage '{storage.name}'")
-    if free is not None and free <= size:
-        room = f"storage '{storage.name}', which has {in_unit(free, GIB)} GB left"
-        raise ApiError(409, f"VM {change.vm_id} does not fit on {room}{explanation}")
-
-
-def fetch_copy_size(ct: Container, disk: str, source: Storage, target: Storage) -> float:
-    """Return the bytes that a disk's copy takes on a storage. An unknown usage counts as 0."""
-    # A new ext4 writes its journal and inode tables, the latter mostly after pct has succeeded.
-    overhead = (ct.conf.size(disk) or 0) * EXT4_OVERHEAD if target.kind == "lvmthin" else 0
-    volume = ct.conf.disks[disk].volume.partition(":")[2]
-    if volume.endswith(".subvol"):
-        return overhead  # Proxmox reports the usage of the whole file system
+def fetch_data_size(
+    ct: Container, disk: str, source: Storage, target: Storage, overhead: float
+) -> float | None:
+    """Return the bytes of a disk's copy without its new file system, or None if that is unknown."""
     if target.kind == "zfspool" and source.kind != "zfspool":
         return 0  # ZFS may compress it to a fraction
-    # Proxmox reports only the root disk of a running container.
-    report = reports(ct.vm_id).containers.get(ct.vm_id)
-    reported = 0
+    volume = parse_volume(ct.conf.disks[disk].volume)
+    # Proxmox reports only a running container's root disk, and for a .subvol the whole storage.
+    report, reported = reports(ct.vm_id).containers.get(ct.vm_id), None
     if report and is_recent(report.time) and disk == "rootfs":
-        reported = report.usage.disk_used or 0
+        reported = None if volume.name.endswith(".subvol") else report.usage.disk_used
     if source.kind == "zfspool":
-        dataset = f"{source.options.get('pool')}/{volume.rpartition('/')[2]}"
+        dataset = f"{source.options.get('pool')}/{volume.name}"
         stays_compressed = target.kind == "zfspool"
         zfs_property = "referenced" if stays_compressed else "logicalreferenced"
-        return (fetch_zfs_size(ct.node, dataset, zfs_property) or reported) + overhead
-    if source.kind == "lvmthin" and not reported:  # lvs also counts deleted data
-        space = fetch_thin_space(ct.node, source, volume)
-        return max(space.used if space else 0, overhead)  # lvs usually counts the source's overhead
-    return reported + overhead
+        return fetch_zfs_size(ct.node, dataset, zfs_property) or reported
+    if reported:
+        return reported  # lvs and du also count deleted data
+    if source.kind == "lvmthin":
+        used = fetch_thin_space(ct.node, source, volume.name).used
+        return None if used is None else max(0, used - overhead)  # it usually includes that
+    path = source.path_of(volume)
+    return fetch_allocated_size(ct.node, path) if path else None
+
+
+def assume_data_size(ct: Container, disk: str, source: Storage) -> tuple[float, str]:
+    """Return the most that a disk of unknown usage can hold, and a phrase for a refusal."""
+    size = min(filter(None, [ct.conf.size(disk), reported_space(ct.node, source).used]), default=0)
+    reason = f"the usage of {disk} is unknown, so it counts as {in_unit(size, GIB)} GB"
+    if source.kind == "lvmthin":
+        volume = f"{source.options.get('vgname')}/{parse_volume(ct.conf.disks[disk].volume).name}"
+        reason += f" (if it is inactive, run on node '{ct.node.name}': lvchange -ay -K {volume})"
+    return size, reason
 
 
 def verify_copy(
@@ -1811,6 +1846,7 @@ class Operation:
     began: float | None = None
     ended: float | None = None
     result: Result | None = None
+    claims: dict[str, Claim] = field(default_factory=dict)  # by NODE/STORAGE, or a shared STORAGE
     # The rest is not recorded, and its times are monotonic.
     arrived: float = field(default_factory=time.monotonic)
     key: str = field(default="", repr=False)  # its API key
@@ -2003,6 +2039,9 @@ class OperationQueue:
         # Results that an Idempotency-Key repeats, by resource pool ("" for ordinary API keys).
         self.keyed: dict[str, deque[Operation]] = defaultdict(deque)
         self.others: deque[Operation] = deque()
+        self.claimants: set[Operation] = (
+            set()
+        )  # whose claims count, even if a history has lost them
         self.last_serial = 0
         self.is_stopping = False
         self.process = ""
@@ -2023,6 +2062,7 @@ class OperationQueue:
         self.process = identify(os.getpid())
         self.last_serial = max((max(each.serial, each.end_serial) for each in recorded), default=0)
         with self.lock:
+            self.claimants = set(recorded)
             for operation in sorted(recorded, key=lambda each: (each.end_serial, each.ended or 0)):
                 place = self.history_of(operation) if operation.result else self.running
                 place.append(operation)
@@ -2173,6 +2213,27 @@ class OperationQueue:
                     refusal = f"The free id {vm_id} in {where} was just deleted; {delay}"
         raise ApiError(409, refusal)
 
+    def add_claim(self, operation: Operation, place: str, claim: Claim) -> None:
+        with self.lock:
+            operation.claims[place] = claim
+            self.claimants.add(operation)
+            records.save(operation)
+
+    def drop_claimed_data(self, operation: Operation) -> None:
+        """Once a copy is complete, the free space of its storages shows its data."""
+        for place, claim in list(operation.claims.items()):
+            self.add_claim(operation, place, claim._replace(data=0))
+
+    def drop_lapsed_claims(self) -> None:
+        with self.lock:
+            ended = [(each, each.ended) for each in self.claimants if each.ended]
+        existing = guests()  # it is read after their end, so it has their clones
+        with self.lock:
+            for each, end in ended:
+                is_gone = (each.clone_id or each.vm_id) not in existing
+                if each.did_nothing or is_gone or abs(time.time() - end) >= CLAIM_SECONDS:
+                    self.claimants.discard(each)
+
     def end(self, operation: Operation, result: Result) -> None:
         """Move an operation into its history, and wake the clients that wait for it."""
         with self.lock:
@@ -2279,6 +2340,7 @@ RECORDED: dict[str, type | tuple[type, ...]] = {
     "requested": (int, float),
     "began": (int, float, type(None)),
     "ended": (int, float, type(None)),
+    "claims": dict,
 }
 
 
@@ -2291,11 +2353,13 @@ def format_record(operation: Operation) -> JSON:
 def parse_record(line: str) -> Operation | None:
     """Return None if a line is damaged."""
     try:
-        record = {"pool": "", "serial": 0, "end_serial": 0, **json.loads(line)}  # added later
+        added_later = {"pool": "", "serial": 0, "end_serial": 0, "claims": {}}
+        record = {**added_later, **json.loads(line)}
         if not all(isinstance(record[name], kind) for name, kind in RECORDED.items()):
             return None
         route = ENDPOINTS[record["endpoint"]]
         operation = Operation(route, **{name: record[name] for name in RECORDED})
+        operation.claims = {key: Claim(*map(float, row)) for key, row in record["claims"].items()}
         if record["result"]:
             operation.result = Result._make(record["result"][name] for name in Result._fields)
             operation.done.set()
@@ -2462,7 +2526,7 @@ def wait_for_other_process(operation: Operation) -> Result:
     for _ in attempts(math.inf, POLL_SECONDS):
         may_go_on = is_alive(operation.process)  # first, so that its last line is not missed
         recorded = records.read(records.path(operation)) or operation
-        operation.clone_id = recorded.clone_id
+        operation.clone_id, operation.claims = recorded.clone_id, recorded.claims
         if recorded.result:
             return recorded.result
         if not may_go_on:
@@ -3035,12 +3099,7 @@ def fetch_is_starting(ct: Container) -> bool:
     return is_ending or LXC_START in map(name_if_pid_1, statuses)
 
 
-class ThinSpace(NamedTuple):
-    used: float
-    free: float  # that can still be written
-
-
-def fetch_thin_space(node: Node, storage: Storage, name: str) -> ThinSpace | None:
+def fetch_thin_space(node: Node, storage: Storage, name: str) -> Space:
     """Return the bytes of a thin pool or volume. lvs does not know them while it is inactive."""
     columns = "lv_size,data_percent,metadata_percent,lv_attr"  # only a pool has metadata
     path = f"{storage.options.get('vgname')}/{name}"
@@ -3051,19 +3110,18 @@ def fetch_thin_space(node: Node, storage: Storage, name: str) -> ThinSpace | Non
     found = re.search(row, "\n".join(step.out))
     # The ninth attribute is the pool's health: Failed, out of Data space, Metadata read-only.
     if found and found[4][8] in "FDM":
-        return ThinSpace(used=0, free=0)
+        return Space(free=0)
     if not found or not found[2]:
-        return None
+        return Space()
     size, data_percent, metadata_percent = map(float, found.groups("0")[:3])
     free_percent = max(0, 99.9 - data_percent) if metadata_percent < 99.9 else 0
-    return ThinSpace(size * data_percent * PERCENT, size * free_percent * PERCENT)
+    return Space(size * data_percent * PERCENT, size * free_percent * PERCENT)
 
 
 def fetch_free_space(node: Node, storage: Storage) -> float | None:
     """Return the bytes that can be written to a storage now, or None if it does not tell."""
     if storage.kind == "lvmthin":
-        space = fetch_thin_space(node, storage, storage.options.get("thinpool", ""))
-        return space.free if space else None
+        return fetch_thin_space(node, storage, storage.options.get("thinpool", "")).free
     if storage.kind == "zfspool":
         return fetch_zfs_size(node, storage.options.get("pool", ""), "available")
     if "path" in storage.options:  # a directory, NFS, CIFS or btrfs
@@ -3087,12 +3145,18 @@ def fetch_space_at_path(node: Node, storage: Storage) -> int | None:
 
 def fetch_free_space_or_report(node: Node, storage: Storage) -> float | None:
     free = fetch_free_space(node, storage)
-    return reported_free_space(node, storage.name) if free is None else free
+    return reported_space(node, storage).free if free is None else free
 
 
 def fetch_zfs_size(node: Node, dataset: str, zfs_property: str) -> int | None:
     lines = fetch_lines(node, "zfs get", ["-Hp", "-o", "value", zfs_property, dataset])
     return to_int(lines[-1]) if lines else None
+
+
+def fetch_allocated_size(node: Node, path: str) -> int | None:
+    """Return the bytes that a sparse image or a directory takes. A symbolic link takes none."""
+    lines = fetch_lines(node, "du", ["-sB1", path])
+    return (to_int(lines[-1].split()[0]) or None) if lines else None
 
 
 def fetch_volumes(node: Node, storage: str, owner: int) -> set[VolumeID]:
@@ -3968,6 +4032,13 @@ class Storage(NamedTuple):
         return f"{self.options['path']}/images/{volume.owner}/{name}"
 
 
+class Space(NamedTuple):
+    """The bytes of a storage or a volume. None means unknown."""
+
+    used: float | None = None
+    free: float | None = None  # that can still be written
+
+
 class HAState(NamedTuple):
     """What Proxmox HA is doing with a container."""
 
@@ -4350,13 +4421,13 @@ def is_local_storage(name: str) -> bool:
     return name == "local" or storage.kind in ("lvmthin", "zfspool", "btrfs")
 
 
-def reported_free_space(node: Node, storage: str) -> int | None:
-    """Return the bytes left on a storage, unless its report is missing, old or 0 of 0 bytes."""
-    key = re.escape(f"/{node.name}/{storage}")
+def reported_space(node: Node, storage: Storage) -> Space:
+    """Return the bytes of a storage, unless its report is missing, old or 0 of 0 bytes."""
+    key = re.escape(f"/{node.name}/{storage.name}")
     line = rf"(?m)^pve[\d.]*-storage[\d.-]*{key}:(\d+):(\d+):(\d+)$"
     rows = re.findall(line, read_pve(".rrd", may_wait=False))
     sent, size, used = max((list(map(int, row)) for row in rows), default=[0, 0, 0])
-    return max(0, size - used) if size and is_recent(sent) else None
+    return Space(used, max(0, size - used)) if size and is_recent(sent) else Space()
 
 
 @in_time

@@ -13,7 +13,7 @@ checked for the facts that they must contain, because their wording is not part 
 The sections, each of which begins with a comment, come in this order:
 
     set-up      fixtures, helpers, the released values of the limits
-    changes     the commands of each change, scaling, snapshots, clones
+    changes     the commands of each change, scaling, snapshots, clones, claims
     requests    read endpoints, parameters, HTTP, connections, authentication, resource pools,
                 roles, shared volumes, rate limiting
     failures    errors of pct, Proxmox HA, the queue, stopping the daemon, operations across a
@@ -389,7 +389,7 @@ LIMITS = {
     "CERTIFICATE_SECONDS": 60,
     "HEALTH_SECONDS": 10,
     "ID_REUSE_SECONDS": 60,
-    "NEW_CLONE_SECONDS": 600,
+    "CLAIM_SECONDS": 600,
     "REQUEST_SECONDS": 10,
     "KEEP_ALIVE_SECONDS": 130,
     "RESPONSE_SECONDS": 30,
@@ -1604,13 +1604,21 @@ def test_without_an_answer_from_lvs_a_growth_goes_by_the_report(start, fault):
     assert api.host.changes() == ["pct resize 104 rootfs +60G"]
 
 
-@pytest.mark.parametrize("storage", ["local-zfs", "nas", "btrfs", "ceph"])
+@pytest.mark.parametrize("storage", ["local-zfs", "local", "btrfs", "ceph"])
 def test_a_growth_on_another_kind_of_full_storage_is_only_a_warning(api, storage):
     api.host.add(104, rootfs=f"{storage}:vm-104-disk-0,size=8G")
     for tool in "df", "zfs":
         (api.host.directory / "bin" / tool).unlink()
     api.host.report_storage(storage, **FULL_STORAGE)
     assert_success(change(api, "resize"), GROWN, warned([Matches(".* has only 0 GB left")]))
+
+
+def test_a_growth_that_would_fill_an_nfs_share_is_refused(api):
+    api.host.add(104, rootfs="nas:104/vm-104-disk-0.raw,size=8G")
+    api.host.set_available("nas", GIB)
+    error = Mentions("'nas'", "1 GB left", "inode tables")
+    assert_error(change(api, "resize", disk_size=61), 409, "nothing_done", error=error)
+    assert change(api, "resize", disk_size=60).status == 200
 
 
 def test_a_growth_goes_on_if_the_list_of_storages_cannot_be_read(api):
@@ -3415,7 +3423,7 @@ def test_the_copy_of_a_source_that_only_looks_like_a_template_must_fit(api):
         "the report counts, and not deleted data": (True, 7, 14, 200),
         "a stopped source that is too large": (False, 7, 13, 409),
         "a stopped source that fits": (False, 7, 12, 200),
-        "inactive volumes": (False, None, None, 200),
+        "inactive volumes": (False, None, None, 409),
     },
 )
 def test_lvs_tells_the_usage_of_volumes_without_a_report(
@@ -3467,7 +3475,7 @@ def test_fstrim_is_proposed_if_the_source_has_filled_the_pool_of_its_clone(api, 
 
 
 def test_fstrim_is_not_proposed_for_a_source_on_another_kind_of_storage(api):
-    api.host.add(104, **ZFS_DISKS)
+    api.host.add(104, rootfs=ZFS_DISKS["rootfs"])
     api.host.fill_dataset("rpool/data/subvol-104-disk-0", 5, 5)
     api.host.set_available("nas", GIB)
     response = change(api, "clone", storage="nas")
@@ -3635,18 +3643,19 @@ def test_a_clone_is_refused_only_on_evidence_of_its_storage(cluster, reports):
 
 
 @table(
-    "rootfs, age, target",
+    "rootfs, age, target, fits",
     {
-        "an old report": ("local:104/vm-104-disk-0.raw", TOO_OLD, "ceph"),
-        "the usage of a whole file system": ("btrfs:104/subvol-104-disk-0.subvol", 0, "ceph"),
-        "ZFS may compress it": ("local-lvm:vm-104-disk-0", 0, "local-zfs"),
+        "a recent report": ("local:104/vm-104-disk-0.raw", 0, "ceph", True),
+        "an old report": ("local:104/vm-104-disk-0.raw", TOO_OLD, "ceph", False),
+        "it is of a whole file system": ("btrfs:104/subvol-104-disk-0.subvol", 0, "ceph", False),
+        "ZFS may compress it": ("local-lvm:vm-104-disk-0", TOO_OLD, "local-zfs", True),
     },
 )
-def test_a_clone_is_refused_only_on_evidence_of_its_size(api, rootfs, age, target):
+def test_a_clone_goes_only_by_a_report_of_its_sources_own_usage(api, rootfs, age, target, fits):
     api.host.add(104, running=True, rootfs=f"{rootfs},size=8G")
     api.host.report_container(104, disk=5 * GIB, age=age)
-    api.host.report_storage(target, 100 * GIB, 99 * GIB)
-    assert_fits(api, True, storage=target)
+    api.host.report_storage(target, 100 * GIB, 94 * GIB)
+    assert_fits(api, fits, storage=target)
 
 
 ZFS_DISKS = {
@@ -3680,10 +3689,10 @@ def test_zfs_tells_the_usage_of_a_stopped_source(cluster, node, target, free_gb,
         "the report and 2 %": ("second:vm-104-disk-0,size=1000G", True, 40, 25),
         "lvs shows more than 2 %": ("second:vm-104-disk-0,size=1000G", False, 22, 22),
         "lvs shows less than 2 %": ("second:vm-104-disk-0,size=1000G", False, 3, 20),
-        "an inactive volume": ("second:vm-104-disk-0,size=1000G", False, None, 20),
+        "an inactive volume": ("second:vm-104-disk-0,size=50G", False, None, 51),
         "zfs and 2 %": ("local-zfs:subvol-104-disk-0,size=1000G", False, None, 30),
-        "a file of unknown usage": ("nas:104/vm-104-disk-0.raw,size=1000G", False, None, 20),
-        "a btrfs subvolume": ("btrfs:104/subvol-104-disk-0.subvol,size=1000G", True, None, 20),
+        "a file of unknown usage": ("nas:104/vm-104-disk-0.raw,size=50G", False, None, 51),
+        "a btrfs subvolume": ("btrfs:104/subvol-104-disk-0.subvol,size=50G", True, None, 51),
         "no size": ("second:vm-104-disk-0", True, None, 5),
     },
 )
@@ -3714,6 +3723,8 @@ def test_a_copy_to_a_thin_pool_needs_room_for_its_file_system(
 def test_a_new_file_system_counts_only_on_the_thin_pool_that_gets_it(api, parameters, fits):
     rootfs, mp0 = "local-lvm:base-104-disk-0,size=500G", "second:base-104-disk-1,mp=/srv,size=500G"
     api.host.add(104, template=1, rootfs=rootfs, mp0=mp0)
+    api.host.fill_volume("pve/base-104-disk-0", 500, 0.25)
+    api.host.fill_volume("other/base-104-disk-1", 500, 0.25)
     api.host.fill_pool("pve/data", 85)
     api.host.fill_pool("other/more", 85)
     api.host.set_available("nas", GIB)
@@ -3729,7 +3740,7 @@ def test_a_templates_clone_is_checked_for_file_system_overhead(api, full):
 
 @table("is_installed", {"zfs fails": True, "zfs cannot be run": False})
 def test_without_an_answer_from_zfs_the_report_counts(api, is_installed):
-    add_clone_source(api.host, "proxmox", **ZFS_DISKS)
+    add_clone_source(api.host, "proxmox", rootfs=ZFS_DISKS["rootfs"])
     if not is_installed:
         (api.host.directory / "bin/zfs").unlink()
     for free_gb, fits in (5, False), (6, True):
@@ -3756,17 +3767,66 @@ def test_a_storage_that_is_not_configured_is_left_to_pct(api, source, target):
     },
 )
 def test_a_clone_asks_its_storage_for_room(cluster, node, storage, available_gb, reported_gb, fits):
-    add_clone_source(cluster.host, node, **ZFS_DISKS)
+    add_clone_source(cluster.host, node, rootfs=ZFS_DISKS["rootfs"])
     cluster.host.set_available(storage, available_gb * GIB, node)
     cluster.host.report_storage(storage, 100 * GIB, (100 - reported_gb) * GIB, node)
     assert_fits(cluster, fits, storage=storage)
 
 
 @table("available, fits", {"full": (4 * MIB - 1, False), "not full": (4 * MIB, True)})
-def test_a_clone_of_unknown_size_is_refused_only_by_a_full_file_system(api, available, fits):
-    api.host.add(104)
+def test_a_clone_without_usage_and_size_is_refused_only_by_a_full_file_system(api, available, fits):
+    api.host.add(104, rootfs="local-lvm:vm-104-disk-0")
     api.host.set_available("nas", available)
     assert_fits(api, fits, storage="nas")
+
+
+@on_both_nodes
+@table(
+    "volume, path",
+    {
+        "a directory": ("local:104/vm-104-disk-0.raw", "/var/lib/vz/images/104/vm-104-disk-0.raw"),
+        "NFS": ("nas:104/base-104-disk-0.raw", "/mnt/pve/nas/images/104/base-104-disk-0.raw"),
+        "btrfs": ("btrfs:104/vm-104-disk-0.raw", "/srv/btrfs/images/104/vm-104-disk-0"),
+        "a subvolume": ("btrfs:104/a.subvol", "/srv/btrfs/images/104/a.subvol"),
+    },
+)
+def test_du_tells_the_usage_of_an_image(cluster, node, volume, path):
+    cluster.host.add(104, node=node, rootfs=f"{volume},size=100G")
+    cluster.host.fill_image(path, 5, node)
+    for percent, fits in (93, False), (92.8, True):  # it needs 5 GB and 2 % of its size
+        cluster.host.fill_pool("pve/data", percent, node=node)
+        assert_fits(cluster, fits, storage="local-lvm")
+    calls = [(call.node, call.argv) for call in cluster.host.calls("du")]
+    assert calls == [(node, ["du", "-sB1", path])] * 2
+
+
+@table("used_gb, needed_gb", {"no report": (None, 20), "more": (30, 20), "less": (7, 7)})
+@pytest.mark.parametrize("volume", ["thick:vm-104-disk-1", "local:104/a.raw", "local-zfs:subvol-1"])
+def test_a_disk_of_unknown_usage_counts_with_its_size_or_its_storages_usage(
+    api, volume, used_gb, needed_gb
+):
+    api.host.add(104, mp0=f"{volume},mp=/srv,size=20G")
+    api.host.fill_volume("pve/vm-104-disk-0", 8, 1)
+    api.host.fill_image("/var/lib/vz/images/104/a.raw", 0)  # as for a symbolic link
+    if used_gb:
+        api.host.report_storage(volume.partition(":")[0], 100 * GIB, used_gb * GIB)
+    api.host.set_available("nas", (needed_gb + 1) * GIB)
+    response = change(api, "clone", storage="nas")
+    error = Mentions(f"the usage of mp0 is unknown, so it counts as {needed_gb} GB")
+    assert_error(response, 409, "nothing_done", error=error)
+    assert not re.search("rootfs|lvchange", response.body["error"])
+    api.host.set_available("nas", (needed_gb + 2) * GIB)
+    assert_fits(api, True, storage="nas")
+
+
+def test_the_refusal_says_how_to_activate_a_thin_volume(cluster):
+    host = cluster.host
+    host.add(104, node="pve2", template=1, rootfs="second:base-104-disk-0,size=90G")
+    host.fill_volume("other/base-104-disk-0", 90, None, "pve2")
+    error = Mentions("rootfs", "on node 'pve2': lvchange -ay -K other/base-104-disk-0")
+    assert_error(change(cluster, "clone", full=True), 409, "nothing_done", error=error)
+    host.fill_volume("other/base-104-disk-0", 90, 3, "pve2")
+    assert_fits(cluster, True, full=True)
 
 
 def assert_may_be_corrupt(api, response, storage):
@@ -4223,15 +4283,16 @@ def test_a_linked_clone_needs_room_on_a_thin_pool(api):
     assert api.host.calls("dmesg") == []
 
 
-def test_a_linked_clone_leaves_room_for_its_templates_new_clones(start):
+@table("how", {"stopped": signal.SIGTERM, "killed": signal.SIGKILL})
+def test_a_linked_clone_leaves_room_for_the_new_clones_of_all_templates(start, how):
     old = start()
-    add_tight_template(old.host, 4.1)
-    add_tight_template(old.host, 4.1, vm_id=103)
+    add_tight_template(old.host, 6.1)
+    add_tight_template(old.host, 6.1, vm_id=103)
     old.host.add(109)
     assert change(old, "clone", new_vm_id=109).body["outcome"] == "nothing_done"
     assert change(old, "clone", 103, new_vm_id=110).status == 200
     assert [change(old, "clone", new_vm_id=each).status for each in (105, 106)] == [200, 200]
-    api = restart(start, old)
+    api = restart(start, old, how)
     error = Mentions("'local-lvm'", "ten minutes")
     assert_error(change(api, "clone", new_vm_id=107), 409, "nothing_done", error=error)
     assert change(api, "destroy", 105).status == 200
@@ -4239,7 +4300,7 @@ def test_a_linked_clone_leaves_room_for_its_templates_new_clones(start):
 
 
 def test_a_linked_clone_leaves_no_room_for_older_clones(start):
-    api = start(constants={"NEW_CLONE_SECONDS": 0})
+    api = start(constants={"CLAIM_SECONDS": 0})
     add_tight_template(api.host, 2.1)
     assert [change(api, "clone", new_vm_id=each).status for each in (105, 106)] == [200, 200]
 
@@ -4249,6 +4310,155 @@ def test_a_linked_clone_on_another_storage_is_not_checked(api):
     api.host.fill_pool("pve/data", 99.99)
     assert_success(change(api, "clone"), CLONED, STARTED_CLONE)
     assert [call.argv[0] for call in api.host.calls()] == ["pct", "pct"]
+
+
+# Claims: the checks for room see each other
+
+CLAIMED = Mentions("does not fit", "recent changes")
+# Each of these takes 2 GB of the thin pool for inode tables.
+CLAIMS = {
+    "a growth": ("resize", {}, {"disk_size": 120}),
+    "a linked clone": ("clone", {"template": 1}, {}),
+    "a full clone": ("clone", {}, {}),
+}
+
+
+def claim_2_gb(api, name, vm_id, node=None):
+    kind, settings, parameters = CLAIMS[name]
+    api.host.add(vm_id, node=node, rootfs=f"local-lvm:vm-{vm_id}-disk-0,size=100G", **settings)
+    api.host.fill_volume(f"pve/vm-{vm_id}-disk-0", 100, 1, node)
+    new_id = {"new_vm_id": vm_id + 100} if kind == "clone" else {}
+    return change(api, kind, vm_id, **new_id, **parameters)
+
+
+@pytest.mark.parametrize("second", CLAIMS)
+@pytest.mark.parametrize("first", CLAIMS)
+def test_a_change_leaves_room_for_the_inode_tables_of_a_recent_one(api, first, second):
+    api.host.fill_pool("pve/data", 96)
+    assert claim_2_gb(api, first, 104).status == 200
+    commands = api.host.changes()
+    assert_error(claim_2_gb(api, second, 106), 409, "nothing_done", error=CLAIMED)
+    assert api.host.changes() == commands
+    api.host.fill_pool("pve/data", 95.8)
+    assert claim_2_gb(api, second, 106).status == 200
+
+
+def test_a_refusal_does_not_blame_recent_changes_if_waiting_cannot_help(api):
+    assert claim_2_gb(api, "a growth", 104).status == 200
+    api.host.fill_pool("pve/data", 99)
+    response = claim_2_gb(api, "a growth", 106)
+    assert (response.status, "recent" in response.body["error"]) == (409, False)
+
+
+def test_of_simultaneous_changes_only_those_pass_that_fit_together(start):
+    api = start(proxmox={"max_commands": 20})
+    api.host.add_many(range(110, 122))
+    api.host.fill_pool("pve/data", 93)
+    growths = [
+        api.background(change, api, "resize", vm_id, disk_size=120) for vm_id in range(110, 122)
+    ]
+    assert sorted(each.result().status for each in growths) == [200] * 3 + [409] * 9
+
+
+def test_a_growth_claims_its_room_even_if_the_free_space_is_unknown(api):
+    api.host.inject("lvs", "all", **LVS_FAILS)
+    assert claim_2_gb(api, "a growth", 104).status == 200
+    api.host.clear_fault("lvs", "all")
+    api.host.fill_pool("pve/data", 96)
+    assert_error(claim_2_gb(api, "a growth", 106), 409, "nothing_done", error=CLAIMED)
+
+
+@table(
+    "stderr, status", {"nothing_done": ("CT is locked (backup)", 200), "incomplete": ("odd", 409)}
+)
+def test_a_failed_change_keeps_its_claim_unless_it_did_nothing(api, stderr, status):
+    api.host.fill_pool("pve/data", 96)
+    api.host.inject("resize", 104, stderr=f"{stderr}\n")
+    assert claim_2_gb(api, "a growth", 104).status != 200
+    assert claim_2_gb(api, "a growth", 106).status == status
+
+
+def test_clones_that_reuse_one_id_do_not_add_up_their_claims(api):
+    add_tight_template(api.host, 4.1)
+    for _ in range(3):
+        assert (change(api, "clone").status, change(api, "destroy", 105).status) == (200, 200)
+    assert [change(api, "clone", new_vm_id=each).status for each in (105, 106, 107)] == [
+        200,
+        200,
+        409,
+    ]
+
+
+def test_retries_do_not_push_a_claim_out_of_the_history(start):
+    api = start(constants={"MAX_OPERATIONS": 2})
+    add_tight_template(api.host, 2.1)
+    assert [change(api, "clone", new_vm_id=each).status for each in range(105, 110)] == [200] + [
+        409
+    ] * 4
+
+
+def add_sources_of_5_gb(host, nodes=(None, None)):
+    for vm_id, node in zip((104, 106), nodes):
+        host.add(vm_id, node=node, rootfs=f"second:vm-{vm_id}-disk-0,size=10G")
+        host.fill_volume(f"other/vm-{vm_id}-disk-0", 10, 5, node)
+
+
+def test_only_another_copy_yields_to_the_data_of_an_unfinished_copy(start):
+    api = start(proxmox={"max_commands": 8})
+    add_sources_of_5_gb(api.host)
+    api.host.fill_pool("pve/data", 94)
+    second_copy = functools.partial(change, api, "clone", 106, new_vm_id=107, storage="local-lvm")
+    with api.host.hold("start", 105):
+        with api.host.hold("clone", 104):
+            first = api.background(change, api, "clone", storage="local-lvm")
+            api.host.wait_until_held("clone", 104)
+            assert_error(second_copy(), 409, "nothing_done", error=CLAIMED)
+            assert claim_2_gb(api, "a growth", 110).status == 200
+            assert claim_2_gb(api, "a linked clone", 111).status == 200
+        api.host.wait_until_held("start", 105)
+        api.host.fill_pool("pve/data", 90)  # this leaves room for one copy and all inode tables
+        assert second_copy().status == 200
+    assert first.result().status == 200
+
+
+@table(
+    "storage, second_node, status",
+    {
+        "NFS": ("nas", "pve2", 409),
+        "Ceph": ("ceph", "pve2", 409),
+        "btrfs on one node": ("btrfs", "pve1", 409),
+        "btrfs on two nodes": ("btrfs", "pve2", 200),
+        "thick LVM reserves the space itself": ("thick", "pve1", 200),
+    },
+)
+def test_a_shared_storage_has_one_ledger_for_all_nodes(cluster, storage, second_node, status):
+    add_sources_of_5_gb(cluster.host, ("pve1", second_node))
+    for node in "pve1", "pve2":
+        cluster.host.report_storage(storage, 100 * GIB, 94 * GIB, node)
+        for name in "nas", "btrfs":
+            cluster.host.set_available(name, 6 * GIB, node)
+    with cluster.host.hold("clone", 104):
+        assert change(cluster, "clone", storage=storage, headers=ASYNC).status == 202
+        cluster.host.wait_until_held("clone", 104)
+        assert change(cluster, "clone", 106, new_vm_id=107, storage=storage).status == status
+
+
+@table(
+    "how, status_afterwards",
+    {"it finishes": (signal.SIGTERM, 200), "nobody sees its end": (signal.SIGKILL, 409)},
+)
+def test_the_claim_of_an_unfinished_copy_outlives_the_process(start, how, status_afterwards):
+    old = start()
+    add_sources_of_5_gb(old.host)
+    old.host.fill_pool("other/more", 94)
+    with old.host.hold("clone", 104):
+        assert change(old, "clone", headers=ASYNC).status == 202
+        old.host.wait_until_held("clone", 104)
+        wait_until(lambda: "proxmox/second" in next(old.host.records.iterdir()).read_text())
+        api = restart(start, old, how)
+        assert_error(change(api, "clone", 106, new_vm_id=107), 409, "nothing_done", error=CLAIMED)
+    wait_until(lambda: operations(api)[0]["ended"])
+    assert change(api, "clone", 106, new_vm_id=107).status == status_afterwards
 
 
 # Read endpoints
@@ -8884,6 +9094,7 @@ def test_an_unfinished_record_is_nothing_done_only_if_it_says_queued(start, text
         "a missing field": DONE_LINE.replace('"client"', '"other"'),
         "a wrong type": DONE_LINE.replace('"clone_id": 100', '"clone_id": [100]'),
         "a wrong result": DONE_LINE.replace('"error": null', '"error": 1'),
+        "a wrong claim": DONE_LINE.replace('"client"', '"claims": {"nas": [1, "a"]}, "client"'),
         "an impossible time": DONE_LINE.replace("1700000000.25", "-1e99"),
         "no container": DONE_LINE.replace('"vm_id": 104, ', ""),
         "an unknown endpoint": DONE_LINE.replace("/clone/create", "/clone/later"),
@@ -8939,7 +9150,7 @@ def test_a_record_is_written_with_the_released_fields(pools):
     assert change(pools, "clone", key=WEB_KEY, headers=ONCE).status == 200
     (path,) = pools.host.records.iterdir()
     written, released = json.loads(path.read_text().splitlines()[-1]), json.loads(DONE_LINE)
-    assert written.keys() == {*released, "pool", "serial", "end_serial"}
+    assert written.keys() == {*released, "pool", "serial", "end_serial", "claims"}
     assert (written["pool"], written["result"].keys()) == ("web", released["result"].keys())
     assert all(type(written[name]) is type(value) for name, value in released.items())
 
@@ -10703,7 +10914,7 @@ def test_the_main_log_has_the_warnings_of_a_successful_change(start):
     api.host.add(104, running=True, protection=1, net0="name=eth0,ip=192.0.2.4/24")
     assert change(api, "set").status == 200
     warnings = change(api, "clone").body["data"]["warnings"]
-    assert warnings == [Mentions("protected"), Mentions("shares")]
+    assert warnings == [Mentions("protected"), Mentions("shares"), NOT_STARTED]
     assert logged_warnings(api) == [("INFO", r"\n".join(warnings))]
 
 

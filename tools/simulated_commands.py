@@ -704,7 +704,7 @@ def end_with(fault):
     return fault["exit_status"]
 
 
-# pveum, pvesm, lvcreate, zfs, df and dmesg
+# pveum, pvesm, lvcreate, zfs, df, du and dmesg
 
 
 def pveum(arguments):
@@ -797,6 +797,19 @@ def df(arguments):
     return 0
 
 
+def du(arguments):
+    """Print the bytes that an image or a directory takes; see `Host.fill_image`."""
+    log_call()
+    *options, path = arguments
+    if options != ["-sB1"]:
+        raise CommandError(f"not simulated: du {' '.join(arguments)}", 1)
+    sizes = read_record(f"{ROOT}/state/images.{this_node()}")
+    if path not in sizes:
+        raise CommandError(f"du: cannot access '{path}': No such file or directory", 1)
+    print(f"{sizes[path]}\t{path}")
+    return 0
+
+
 def dmesg(arguments):
     """Print the node's kernel log; see `Host.log_in_kernel`."""
     log_call()
@@ -882,6 +895,7 @@ COMMANDS = {
     "lvcreate": lvcreate,
     "zfs": zfs,
     "df": df,
+    "du": du,
     "dmesg": dmesg,
     "ssh": ssh,
 }

@@ -395,6 +395,11 @@ class Host:
         sizes = {"referenced": stored_gb * GIB, "logicalreferenced": logical_gb * GIB}
         commands.write_record(path, sizes)
 
+    def fill_image(self, path, used_gb, node=None):
+        """Set the size that du shows for a path."""
+        record = self.directory / f"state/images.{node or self.name}"
+        commands.write_record(record, {**commands.read_record(record), path: used_gb * GIB})
+
     def set_available(self, storage, available, node=None, size=100 * GIB, mount_point=None):
         """Set the bytes that df or zfs calls available on a storage. With None, they fail.
 
