@@ -14399,7 +14399,7 @@ def test_the_manuals_retry_gets_one_true_reply_after_a_crash(start, tmp_path):
         restart(start, old, signal.SIGKILL)
     assert client.result() == "500"
     assert json.loads((tmp_path / "lxc-reply.json").read_text())["outcome"] == "unknown"
-    assert old.host.changes() == ["pct clone 104 9103 --hostname web-03"]
+    assert old.host.changes() == ["pct clone 104 100 --hostname web-03"]
 
 
 @needs("curl")
@@ -14412,9 +14412,9 @@ def test_the_manuals_retry_can_be_run_again_after_it_has_printed_000(start, tmp_
     old.stop()
     assert run_manual_retry(old, tmp_path / "down", "--retry-max-time 1") == "000"
     assert run_manual_retry(start(host=old.host), tmp_path / "again") == "200"
-    assert json.loads((tmp_path / "again/lxc-reply.json").read_text())["data"]["vm_id"] == 9103
-    set_dhcp = Matches("pct set 9103 --net0 .*ip=dhcp.*")
-    assert old.host.changes() == ["pct clone 104 9103 --hostname web-03", set_dhcp]
+    assert json.loads((tmp_path / "again/lxc-reply.json").read_text())["data"]["vm_id"] == 100
+    set_dhcp = Matches("pct set 100 --net0 .*ip=dhcp.*")
+    assert old.host.changes() == ["pct clone 104 100 --hostname web-03", set_dhcp]
 
 
 @needs("curl")
@@ -14671,7 +14671,7 @@ def test_the_manuals_requests_get_400_until_their_placeholders_are_filled_in(api
 def test_the_everyday_requests_work_once_they_are_filled_in(api, tmp_path):
     api.host.add(104)
     script = "".join(code_blocks(read_page("everyday")))
-    script = fill_in(script, ID=104, CLONE_ID=105, NAME="mine", NODE="proxmox")
+    script = fill_in(script, ID=104, CLONE_ID=100, NAME="mine", NODE="proxmox")
     printed = run_in_shell(api, tmp_path, definitions() + script).stdout
     assert [json.loads(line)["status"] for line in printed.splitlines()] == ["success"] * 13
     assert api.host.changes() == [
@@ -14683,9 +14683,9 @@ def test_the_everyday_requests_work_once_they_are_filled_in(api, tmp_path):
         "pct snapshot 104 mine",
         "pct rollback 104 mine",
         "pct delsnapshot 104 mine",
-        "pct clone 104 105 --hostname mine",
-        Matches("pct set 105 --net0 .*ip=dhcp.*"),
-        "pct destroy 105 --force 1",
+        "pct clone 104 100 --hostname mine",
+        Matches("pct set 100 --net0 .*ip=dhcp.*"),
+        "pct destroy 100 --force 1",
     ]
 
 
@@ -14808,26 +14808,25 @@ def test_the_nightly_job_fails_if_the_daemon_is_down(api, run_nightly_job):
 def test_the_manuals_clone_is_made_once_and_started_with_its_own_address(api, tmp_path):
     api.host.add(104, **STATIC)
     key, clone, power_on = recipe("clones", "Clone a running container with a static address")
-    clone, power_on = fill_in(clone, ID=104), fill_in(power_on, CLONE_ID=9120)
+    clone, power_on = fill_in(clone, ID=104), fill_in(power_on, CLONE_ID=100)
     script = "sleep() { :; }\n" + definitions() + key + clone + clone + power_on
     first, again, started = map(json.loads, run_in_shell(api, tmp_path, script).stdout.splitlines())
-    assert first["data"] == {"vm_id": 9120, "started": False}
+    assert first["data"] == {"vm_id": 100, "started": False}
     assert again == first
-    assert started == {"status": "success", "message": "Started VM 9120"}
-    assert api.host.config(9120)["net0"] == Mentions("ip=192.0.2.20/24", "gw=192.0.2.1")
-    assert api.host.is_running(9120)
+    assert started == {"status": "success", "message": "Started VM 100"}
+    assert api.host.config(100)["net0"] == Mentions("ip=192.0.2.20/24", "gw=192.0.2.1")
+    assert api.host.is_running(100)
 
 
 @needs("curl", "jq", "openssl")
-@table("vm_ids", {"the id is taken": [104, 9120], "the error has the clone's id": [104]})
-def test_the_manual_starts_nothing_after_a_failed_clone(api, tmp_path, vm_ids):
-    api.host.add_many(vm_ids)
-    api.host.inject("set", 9120, stderr="unable to write the configuration\n")
+def test_the_manual_starts_nothing_after_a_failed_clone(api, tmp_path):
+    api.host.add(104)
+    api.host.inject("set", 100, stderr="unable to write the configuration\n")
     steps = recipe("clones", "Clone a running container with a static address")
     script = fill_in("".join(steps), ID=104)
     result = run_in_shell(api, tmp_path, "sleep() { :; }\n" + definitions() + script)
     assert [json.loads(line)["status"] for line in result.stdout.splitlines()] == ["error"] * 2
-    assert (api.host.exists(9120), api.host.is_running(9120)) == (True, False)
+    assert (api.host.exists(100), api.host.is_running(100)) == (True, False)
 
 
 @needs("curl", "jq")
