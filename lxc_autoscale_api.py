@@ -86,7 +86,7 @@ from typing import (
 )
 from urllib.parse import parse_qsl, unquote
 
-VERSION = "2.0.0"
+VERSION = "2.1.0"
 CONFIG_PATH = "/etc/lxc_autoscale_ml/lxc_autoscale_api.yaml"
 SAMPLE_KEY = "your-secret-api-key"
 
@@ -677,7 +677,7 @@ def clone(
     A clone that would fit can get 409 just after a deletion, if the target compresses data, or if
     the source's usage includes zeros, deleted data or the padding of small files (ZFS). So can a
     copy to LVM-thin of a very large disk, whose file system needs less than those 2 %, and a copy
-    beside an unfinished one, whose data counts twice as far as it is written.
+    beside an unfinished one, because what that has already written counts twice.
 
     An intact clone gets 500 if the storage ends up nearly full, or if another disk of the node
     fails during the copy. A half-made clone can leave a volume that no container shows, even after
@@ -1096,9 +1096,7 @@ def warn_of_inherited_settings(change: Change, clone_id: int, ip: str) -> bool:
         change.warn(f"VM {clone_id} may have its source's address: {cause}; {way_out}")
         has_conflict = True
     for path in passed_disks(conf):
-        change.warn(
-            f"VM {clone_id} shares the disk {path} with its source, and both can write there"
-        )
+        change.warn(f"VM {clone_id} shares the disk {path} with its source; both can write to it")
         has_conflict = True
     # pct refuses to clone a bind mount in mp0, mp1, …, but copies one in a raw line.
     for mount in conf.raw_mounts():
@@ -1566,6 +1564,7 @@ class Change:
         self.before = before  # the container and, for a clone, the new one
         self.ct = before[self.vm_id]
         self.nodes = {ct.vm_id: ct.node for ct in before.values()}  # where each was last seen
+        self.set_busy = partial(operations.set_busy, operation)  # False while it only waits
         self.steps: list[Step] = []  # the commands that were started and not undone
         self.warnings: list[str] = []
         self.repairs: list[str] = []  # commands that are left for an administrator
@@ -1582,10 +1581,6 @@ class Change:
 
     def warn(self, text: str) -> None:
         self.warnings.append(text)
-
-    def set_busy(self, is_busy: bool) -> None:
-        """Tell the queue that a command begins, or that the change only waits."""
-        operations.set_busy(self.operation, is_busy)
 
     def free_source(self) -> None:
         """Let the next change have a clone's source, unless that needs a repair."""
@@ -2039,9 +2034,7 @@ class OperationQueue:
         # Results that an Idempotency-Key repeats, by resource pool ("" for ordinary API keys).
         self.keyed: dict[str, deque[Operation]] = defaultdict(deque)
         self.others: deque[Operation] = deque()
-        self.claimants: set[Operation] = (
-            set()
-        )  # whose claims count, even if a history has lost them
+        self.claimants: set[Operation] = set()  # retries can push these out of their history
         self.last_serial = 0
         self.is_stopping = False
         self.process = ""
