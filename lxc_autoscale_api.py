@@ -888,7 +888,7 @@ def claim_room(
         claims = [each.claims[place] for each in operations.claimants if place in each.claims]
         # What a copy has written so far counts twice, which must not refuse an autoscaler's growth.
         claimed = sum(claim.tables + (claim.data if is_copy else 0) for claim in claims)
-        if free is None or fits(free - claimed):
+        if free is None or fits(free - claimed if any(need) else free):
             if storage.kind != "lvm":  # thick LVM reserves the space itself
                 operations.add_claim(change.operation, place, need)
             return
@@ -972,8 +972,8 @@ def fetch_data_size(
 
 
 def assume_data_size(ct: Container, disk: str, source: Storage) -> tuple[float, str]:
-    """Return the most that a disk of unknown usage can hold, and a phrase for a refusal."""
-    size = min(filter(None, [ct.conf.size(disk), reported_space(ct.node, source).used]), default=0)
+    """Return the bytes with which a disk of unknown usage counts, and a phrase for a refusal."""
+    size = min(ct.conf.size(disk) or 0, reported_space(ct.node, source).used or math.inf)
     reason = f"the usage of {disk} is unknown, so it counts as {in_unit(size, GIB)} GB"
     if source.kind == "lvmthin":
         volume = f"{source.options.get('vgname')}/{parse_volume(ct.conf.disks[disk].volume).name}"
@@ -1297,7 +1297,7 @@ def reboot_container(change: Change, vm_id: int, timeout: int = 300) -> None:
     that takes at least `timeout` seconds gets a warning, even if only the start was slow.
 
     An application container (one with `entrypoint`) is never killed. It gets a graceful shutdown
-    and then a start; if the shutdown fails, so does the request.
+    and then a start. If it ignores the shutdown, the request fails after about twice the timeout.
     """
     ct = change.ct
     is_application = "entrypoint" in ct.conf.values  # its program often misses the signal
@@ -1310,6 +1310,7 @@ def reboot_container(change: Change, vm_id: int, timeout: int = 300) -> None:
             raise ApiError(409, f"VM {vm_id} is not running")
         change.should_run = True
         shut_down_container(change, vm_id, timeout)
+        change.fetch_now(vm_id).refuse_if_locked()  # HA would fail on a backup's new lock
         start_container(change, vm_id)
         return
     started = time.monotonic()
@@ -2213,7 +2214,7 @@ class OperationQueue:
             records.save(operation)
 
     def drop_claimed_data(self, operation: Operation) -> None:
-        """Once a copy is complete, the free space of its storages shows its data."""
+        """Once a copy is complete, its data shows in the free space, or in the next report."""
         for place, claim in list(operation.claims.items()):
             self.add_claim(operation, place, claim._replace(data=0))
 
@@ -2226,6 +2227,9 @@ class OperationQueue:
                 is_gone = (each.clone_id or each.vm_id) not in existing
                 if each.did_nothing or is_gone or abs(time.time() - end) >= CLAIM_SECONDS:
                     self.claimants.discard(each)
+                    if is_gone and each.claims and each in self.history_of(each):
+                        each.claims = {}  # after a restart, its id may be another container's
+                        records.save(each)
 
     def end(self, operation: Operation, result: Result) -> None:
         """Move an operation into its history, and wake the clients that wait for it."""
@@ -3547,7 +3551,7 @@ def show_metrics(*, with_names: bool) -> Annotated[Response, "text/plain"]:
     From another host, hostnames, tags and paths need an API key that is not confined to a pool.
     """
     this_node = cluster().nodes[0]  # if /etc/pve hangs, this fails before it takes the lock
-    with scraping:  # one at a time, because the rate limit does not apply
+    with scraping:  # one at a time, because the rate limit may not apply
         observations = observe(containers_on([this_node]))
         text = render_container_metrics(observations, with_names) + render_own_metrics()
     return Response(200, text.encode(), {}, "text/plain; version=0.0.4; charset=utf-8")

@@ -753,6 +753,17 @@ def test_a_reboot_that_leaves_an_application_container_stopped_says_so(api):
     assert_error(change(api, "reboot"), 409, "incomplete", details=details)
 
 
+def test_a_reboot_does_not_ask_ha_to_start_a_locked_application_container(api):
+    api.host.add(104, **APPLICATION, ha="started")
+    with api.host.hold("ha", 104):
+        request = api.background(change, api, "reboot")
+        api.host.wait_until_held("ha", 104)
+        api.host.append_to_config(104, "lock: backup")
+    error, details = Mentions("locked (backup)"), Mentions("pct start 104")
+    assert_error(request.result(), 409, "unknown", error=error, details=details)
+    assert api.host.changes() == ["ha-manager crm-command stop ct:104 300"]
+
+
 def test_a_command_inherits_only_the_path(start):
     api = start(environment={"SECRET": "for the daemon only"})
     api.host.add(104)
@@ -3775,7 +3786,8 @@ def test_a_clone_asks_its_storage_for_room(cluster, node, storage, available_gb,
 
 @table("available, fits", {"full": (4 * MIB - 1, False), "not full": (4 * MIB, True)})
 def test_a_clone_without_usage_and_size_is_refused_only_by_a_full_file_system(api, available, fits):
-    api.host.add(104, rootfs="local-lvm:vm-104-disk-0")
+    api.host.add(104, rootfs="btrfs:104/subvol-104-disk-0.subvol,size=0T")
+    api.host.report_storage("btrfs", 100 * GIB, 60 * GIB)
     api.host.set_available("nas", available)
     assert_fits(api, fits, storage="nas")
 
@@ -4378,15 +4390,15 @@ def test_a_failed_change_keeps_its_claim_unless_it_did_nothing(api, stderr, stat
     assert claim_2_gb(api, "a growth", 106).status == status
 
 
-def test_clones_that_reuse_one_id_do_not_add_up_their_claims(api):
+@table("restarts", {"in one process": False, "across a restart": True})
+def test_clones_that_reuse_one_id_do_not_add_up_their_claims(start, restarts):
+    api = start()
     add_tight_template(api.host, 4.1)
     for _ in range(3):
         assert (change(api, "clone").status, change(api, "destroy", 105).status) == (200, 200)
-    assert [change(api, "clone", new_vm_id=each).status for each in (105, 106, 107)] == [
-        200,
-        200,
-        409,
-    ]
+    assert change(api, "clone").status == 200
+    api = restart(start, api) if restarts else api
+    assert [change(api, "clone", new_vm_id=each).status for each in (106, 107)] == [200, 409]
 
 
 def test_retries_do_not_push_a_claim_out_of_the_history(start):
@@ -4419,6 +4431,17 @@ def test_only_another_copy_yields_to_the_data_of_an_unfinished_copy(start):
         api.host.fill_pool("pve/data", 90)  # this leaves room for one copy and all inode tables
         assert second_copy().status == 200
     assert first.result().status == 200
+
+
+def test_a_copy_to_zfs_from_another_storage_type_ignores_claims(api):
+    api.host.add(104, **ON_ZFS)
+    api.host.add(106)
+    api.host.set_available("local-zfs", 9 * GIB)
+    with api.host.hold("clone", 104):
+        assert change(api, "clone", headers=ASYNC).status == 202
+        api.host.wait_until_held("clone", 104)
+        api.host.set_available("local-zfs", 4 * GIB)
+        assert change(api, "clone", 106, new_vm_id=107, storage="local-zfs").status == 200
 
 
 @table(
