@@ -888,7 +888,9 @@ def claim_room(
         claims = [each.claims[place] for each in operations.claimants if place in each.claims]
         # What a copy has written so far counts twice, which must not refuse an autoscaler's growth.
         claimed = sum(claim.tables + (claim.data if is_copy else 0) for claim in claims)
-        if free is None or fits(free - claimed if any(need) else free):
+        if sum(need) == 0:  # an unchecked copy, as to ZFS, is refused only by a full storage
+            claimed = 0
+        if free is None or fits(free - claimed):
             if storage.kind != "lvm":  # thick LVM reserves the space itself
                 operations.add_claim(change.operation, place, need)
             return
@@ -914,7 +916,8 @@ def claim_room_for_clone(change: Change, target_name: str | None, is_copy: bool)
     for name, disk in ct.conf.disks.items():
         source = known.get(disk.storage or "")
         target = known.get(target_name) if target_name and is_copy else source
-        if source and target and (is_copy or target.kind == "lvmthin"):  # pct refuses unknown ones
+        # pct itself refuses an unknown storage.
+        if source and target and (is_copy or target.kind == "lvmthin"):
             sources[target.name][name] = source
     for name, disks in sources.items():
         claim_room_for_disks(change, disks, known[name], is_copy)
@@ -1963,8 +1966,8 @@ def check_shared_volumes(at_risk: set[VolumeID], ct: Container, operation: Opera
     paths = {each: known[each.storage].path_of(each) for each in at_risk if each.storage in known}
     for other in containers_on(cluster().nodes):  # even an unmanaged node may share the storage
         for mount in other.mounts():
-            bound = (each for each, path in paths.items() if path and mount.leads_into(path))
-            volume = next(bound, parse_volume(mount.source))
+            bind_mounted = [each for each, path in paths.items() if path and mount.leads_into(path)]
+            volume = bind_mounted[0] if bind_mounted else parse_volume(mount.source)
             if other.vm_id == ct.vm_id or volume not in at_risk:
                 continue
             is_reader = other.vm_id != volume.owner and mount.is_read_only
@@ -2216,7 +2219,8 @@ class OperationQueue:
     def drop_claimed_data(self, operation: Operation) -> None:
         """Once a copy is complete, its data shows in the free space, or in the next report."""
         for place, claim in list(operation.claims.items()):
-            self.add_claim(operation, place, claim._replace(data=0))
+            if claim.data:
+                self.add_claim(operation, place, claim._replace(data=0))
 
     def drop_lapsed_claims(self) -> None:
         with self.lock:
@@ -3702,9 +3706,9 @@ class Section(NamedTuple):
 
     def raw_mounts(self) -> Iterator[Mount]:
         for key, value in self.raw_lines:
-            if key == "lxc.mount.entry":
-                source, _target, _type, options, *_ = *value.split(), "", "", "", ""  # as in fstab
-                yield Mount(source, "ro" in options.split(","), "create=file" in options.split(","))
+            if key == "lxc.mount.entry" and (columns := value.split()):  # as in fstab
+                options = columns[3].split(",") if len(columns) > 3 else []
+                yield Mount(columns[0], "ro" in options, "create=file" in options)
 
     def network_options(self, name: str) -> list[str]:
         return [options[name] for options in self.networks.values() if name in options]

@@ -4404,9 +4404,8 @@ def test_clones_that_reuse_one_id_do_not_add_up_their_claims(start, restarts):
 def test_retries_do_not_push_a_claim_out_of_the_history(start):
     api = start(constants={"MAX_OPERATIONS": 2})
     add_tight_template(api.host, 2.1)
-    assert [change(api, "clone", new_vm_id=each).status for each in range(105, 110)] == [200] + [
-        409
-    ] * 4
+    statuses = [change(api, "clone", new_vm_id=each).status for each in range(105, 110)]
+    assert statuses == [200] + [409] * 4
 
 
 def add_sources_of_5_gb(host, nodes=(None, None)):
