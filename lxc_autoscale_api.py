@@ -650,6 +650,9 @@ def clone(
 ) -> Cloned:
     """Clone a running or stopped container, and start the clone.
 
+    The clone's Notes, a field of Proxmox's web interface, name its source and allow its deletion.
+    It does not get its source's Notes.
+
     A clone with a conflict stays stopped and loses `onboot`, unless you send `start: true`. A
     static address is a conflict if a node has it, if another container has it (even a stopped one,
     but not a template), or if any container uses it as a gateway. Unless the source is a template,
@@ -705,9 +708,6 @@ def clone(
     After `pct mount ID`, a clone's copy of its source's Tailscale keys is usually in
     `/var/lib/lxc/ID/rootfs/var/lib/tailscale`. Remove that directory, and log in again once the
     clone runs.
-
-    The clone of a running container does not get the text of the Notes field in Proxmox's web
-    interface.
     """
     source = change.ct
     # Read this while the id has no guest. Later, it could be the pool of somebody's new container.
@@ -764,9 +764,15 @@ def copy_container(
     refuse_if_ha_is_about_to_act(change.ct)
     with snapshot_if_running(change) as snapshot:
         old_log = fetch_kernel_log(change.node) if needs_check else None
-        hostname = name.replace("_", "-")  # pct allows no _
         step = change.pct(
-            CLONE, clone_id, hostname=hostname, storage=storage, full=full, snapname=snapshot
+            CLONE,
+            clone_id,
+            hostname=name.replace("_", "-"),  # pct allows no _
+            # The source's Notes are left out: they can hold passwords, and arguments are public.
+            description=f"Cloned from VM {change.vm_id}. {deletion_mark(clone_id)}",
+            storage=storage,
+            full=full,
+            snapname=snapshot,
         )
         operations.drop_claimed_data(change.operation)
         try:
@@ -1214,9 +1220,17 @@ def address_conflicts(own: Container) -> list[str]:
     return warnings
 
 
+def deletion_mark(vm_id: int) -> str:
+    """Return the sentence that allows a deletion. It has the id, because pct clone copies Notes."""
+    return f"lxc_autoscale_api may delete VM {vm_id}."
+
+
 @Endpoint("DELETE", "/clone/delete", "Deleted VM {vm_id}", is_heavy=True, effect="destroys")
 def delete_clone(change: Change, vm_id: int) -> None:
-    """Destroy a container, running or stopped, whether or not it is a clone.
+    """Destroy a clone, running or stopped.
+
+    A template gets 403. So does a container whose own Notes lack the sentence
+    `lxc_autoscale_api may delete VM ID.` with its id; if it is locked, it gets 409 instead.
 
     Since pve-container 6.1.11, a busy or offline volume stays, with a warning. A volume that has
     the container's id but is not in its configuration also stays. On btrfs, freeing the space takes
@@ -1239,7 +1253,13 @@ def delete_clone(change: Change, vm_id: int) -> None:
     `grep -r NAME /etc/pve/nodes` must print nothing. NAME is the part of the volume's id after the
     last colon or slash.
     """
-    destroy = DESTROY._replace(refusals_if_unchanged=root_disk_refusals(change.ct))
+    ct, mark = change.ct, deletion_mark(vm_id)
+    if ct.conf.is_template:
+        raise ApiError(403, f"VM {vm_id} is a template, and this API never deletes one")
+    if mark not in ct.conf.values.get("description", ""):
+        ct.refuse_if_locked()  # a half-made or half-destroyed container has no Notes
+        raise ApiError(403, f"VM {vm_id} is not marked as a clone: its Notes lack '{mark}'")
+    destroy = DESTROY._replace(refusals_if_unchanged=root_disk_refusals(ct))
     try:
         change.pct(destroy, force=True)  # pct refuses a protected container before it stops it
     except ApiError as error:
@@ -1255,8 +1275,8 @@ def delete_clone(change: Change, vm_id: int) -> None:
 def root_disk_refusals(ct: Container) -> str:
     """Return the errors that can only be about the root disk, which pct destroys first."""
     volume = ct.conf.disks["rootfs"].volume if "rootfs" in ct.conf.disks else ""
-    storage, _, name = volume.partition(":")
-    refusals = [f"^base volume '{re.escape(name)}' is still in use by linked clones$"]
+    storage = volume.partition(":")[0]
+    refusals = []
     # A storage may also go away between two volumes. Ceph's errors do not name the storage.
     others = " ".join(re.findall(r"(?m)^(?:mp|unused)\d+:(.*)", ct.text))
     if f"{storage}:" not in others:
@@ -1264,7 +1284,7 @@ def root_disk_refusals(ct: Container) -> str:
         refusals.append(f"^{names_it}.*({STORAGE_AWAY})")
     if ":" not in others:  # it has no other volume, at most bind mounts
         refusals.append(CEPH_AWAY)
-    return any_of(*refusals)
+    return any_of(NEVER, *refusals)  # an empty pattern would match every error
 
 
 @Endpoint("POST", "/power/start", "Started VM {vm_id}")
@@ -2724,8 +2744,7 @@ ROLLBACK_AND_START = ROLLBACK._replace(
 )
 DESTROY = Command(
     "pct destroy",
-    # Since pve-container 6.1.11, it checks all volumes first, and says "clone" and not "clones".
-    any_of(EARLY_CHECK, r"^base volume '[^']*' is still in use by linked clone$"),
+    EARLY_CHECK,
     locks=("destroyed",),
     aftermath="Some volumes may be destroyed already. Fix the cause, and delete the rest.",
 )

@@ -13,7 +13,7 @@ checked for the facts that they must contain, because their wording is not part 
 The sections, each of which begins with a comment, come in this order:
 
     set-up      fixtures, helpers, the released values of the limits
-    changes     the commands of each change, scaling, snapshots, clones, claims
+    changes     the commands of each change, scaling, snapshots, clones, deletions, claims
     requests    read endpoints, parameters, HTTP, connections, authentication, resource pools,
                 roles, shared volumes, rate limiting
     failures    errors of pct, Proxmox HA, the queue, stopping the daemon, operations across a
@@ -286,6 +286,12 @@ def change(client, kind, vm_id=104, *, key=KEY, headers=None, **parameters):
     return client.request(method, path, body, key=key, headers=headers)
 
 
+def pct_clone(source=104, clone=105, name="web"):
+    """Return the command line of a clone, without its optional parts."""
+    notes = f"Cloned from VM {source}. lxc_autoscale_api may delete VM {clone}."
+    return f"pct clone {source} {clone} --hostname {name} --description '{notes}'"
+
+
 def get_data(client, path):
     response = client.get(path)
     assert response.status == 200, response.body
@@ -503,27 +509,27 @@ CASES = {
     ),
     "clone": Case(
         "clone", {"new_vm_name": "my_web"}, {},
-        ["pct clone 104 105 --hostname my-web", "pct start 105"],
+        [pct_clone(name="my-web"), "pct start 105"],
         "Cloned VM 104 to new VM 105 (my_web)", False, STARTED_CLONE,
     ),
     "clone while running": Case(
         "clone", {"start": "no"}, RUNNING,
         [
             "pct snapshot 104 {snapshot}",
-            "pct clone 104 105 --hostname web --snapname {snapshot}",
+            pct_clone() + " --snapname {snapshot}",
             "pct delsnapshot 104 {snapshot}",
         ],
         CLONED, True, STOPPED_CLONE,
     ),
     "full clone of a template": Case(
         "clone", {"start": "no", "storage": "second", "full": "yes"}, {"template": 1},
-        ["pct clone 104 105 --hostname web --storage second --full 1"],
+        [pct_clone() + " --storage second --full 1"],
         CLONED, False, STOPPED_CLONE,
     ),
     "clone with DHCP": Case(
         "clone", {"ip": "dhcp"}, {"net0": static_net("192.0.2.4")},
         [
-            "pct clone 104 105 --hostname web",
+            pct_clone(),
             "pct set 105 --net0 name=eth0,bridge=vmbr0,hwaddr={mac},ip=dhcp,type=veth",
             "pct start 105",
         ],
@@ -533,7 +539,7 @@ CASES = {
         "clone", {"ip": "192.0.2.4/24", "gateway": "192.0.2.1", "start": "yes"},
         {"net0": "name=eth0,hwaddr=02:00:00:00:00:01,ip=dhcp"},
         [
-            "pct clone 104 105 --hostname web",
+            pct_clone(),
             "pct set 105 --net0 name=eth0,hwaddr={mac},ip=192.0.2.4/24,gw=192.0.2.1",
             "pct start 105",
         ],
@@ -543,7 +549,7 @@ CASES = {
         "clone", {"ip": "fd00::4/64", "gateway": "fd00::1", "start": "yes"},
         {"net0": "name=eth0,hwaddr=02:00:00:00:00:01,ip=dhcp"},
         [
-            "pct clone 104 105 --hostname web",
+            pct_clone(),
             "pct set 105 --net0 name=eth0,hwaddr={mac},ip=dhcp,ip6=fd00::4/64,gw6=fd00::1",
             "pct start 105",
         ],
@@ -552,7 +558,7 @@ CASES = {
     "clone with IPv6 drops the static IPv4 address": Case(
         "clone", {"ip": "fd00::5/64", "start": "no"}, {"net0": static_net("192.0.2.4")},
         [
-            "pct clone 104 105 --hostname web",
+            pct_clone(),
             "pct set 105 --net0 name=eth0,bridge=vmbr0,hwaddr={mac},type=veth,ip6=fd00::5/64",
         ],
         CLONED, False,
@@ -3147,7 +3153,7 @@ def test_a_failed_start_does_not_advise_to_repair_the_next_clones_source(api):
             second = api.background(change, api, "clone", new_vm_id=106)
             api.host.wait_until_held("clone", 104)
         assert_error(first.result(), 500, "incomplete", details=TEXT, data=STOPPED_CLONE)
-    assert not re.search("unlock|delsnapshot|VM 104", first.result().body["details"])
+    assert not re.search("unlock|delsnapshot|VM 104 ", first.result().body["details"])
     assert_success(second.result(), TEXT, {"vm_id": 106, "started": True})
 
 
@@ -4322,6 +4328,85 @@ def test_a_linked_clone_on_another_storage_is_not_checked(api):
     api.host.fill_pool("pve/data", 99.99)
     assert_success(change(api, "clone"), CLONED, STARTED_CLONE)
     assert [call.argv[0] for call in api.host.calls()] == ["pct", "pct"]
+
+
+# Only clones can be deleted
+
+MARK = "lxc_autoscale_api may delete VM 104."
+
+
+@on_both_nodes
+@table("source", {"stopped": {}, "running": RUNNING, "a template": {"template": 1}})
+def test_a_clone_is_marked_in_its_notes_and_can_be_deleted(cluster, node, source):
+    cluster.host.add(104, node=node, notes="root password: hunter2", **source)
+    assert change(cluster, "clone").status == 200
+    notes = "#Cloned from VM 104. lxc_autoscale_api may delete VM 105.\n"
+    assert cluster.host.config(105)["#"] == notes
+    assert "hunter2" not in str(cluster.host.calls()) + cluster.log()
+    assert_error(change(cluster, "destroy", 104), 403, "nothing_done")
+    assert_success(change(cluster, "destroy", 105), "Deleted VM 105")
+
+
+@on_both_nodes
+@table(
+    "notes",
+    {
+        "no Notes": "",
+        "the mark was removed": "Cloned from VM 103.",
+        "pct clone has copied the mark": "lxc_autoscale_api may delete VM 103.",
+        "a longer id": "lxc_autoscale_api may delete VM 1040.",
+    },
+)
+def test_a_container_without_its_own_mark_is_not_deleted(cluster, node, notes):
+    cluster.host.add(104, node=node, running=True, notes=notes)
+    assert_error(change(cluster, "destroy"), 403, "nothing_done", error=Mentions(MARK))
+    assert cluster.host.changes() == []
+
+
+@on_both_nodes
+def test_the_mark_may_stand_anywhere_in_the_notes(cluster, node):
+    cluster.host.add(104, node=node, notes=f"# Tests\n\nOwner: CI. {MARK} Ask first.\nThe end")
+    assert_success(change(cluster, "destroy"), "Deleted VM 104")
+
+
+def test_a_snapshots_description_is_no_mark_even_after_a_rollback(api):
+    api.host.add(104, notes="")
+    assert change(api, "snapshot", snapshot_name="old", description=f"\n{MARK}").status == 200
+    assert_error(change(api, "destroy"), 403, "nothing_done", error=Mentions(MARK))
+    assert change(api, "rollback").status == 200
+    assert_error(change(api, "destroy"), 403, "nothing_done", error=Mentions(MARK))
+
+
+def test_a_clone_can_be_deleted_after_a_rollback(api):
+    api.host.add(104)
+    assert change(api, "clone").status == 200
+    assert change(api, "snapshot", 105, snapshot_name="old").status == 200
+    assert change(api, "rollback", 105).status == 200
+    assert_success(change(api, "destroy", 105), "Deleted VM 105")
+
+
+def test_the_mark_counts_when_a_deletion_gets_its_turn(api):
+    api.host.add(104)
+    with api.host.hold("start", 104):
+        assert change(api, "start", headers=ASYNC).status == 202
+        assert change(api, "destroy", headers=ASYNC).status == 202
+        path = api.host.config_path(104)
+        write_file(path, path.read_text().replace(MARK, ""))
+    deletion, _ = wait_for_states(api, ["failed", "done"])
+    assert (deletion["status"], deletion["error"]) == (403, Mentions(MARK))
+
+
+@pytest.mark.parametrize("lock", ["create", "destroyed"])
+def test_an_unmarked_container_with_a_lock_gets_409(api, lock):
+    api.host.add(104, notes="", lock=lock)
+    assert_error(change(api, "destroy"), 409, "nothing_done", error=Mentions(f"locked ({lock})"))
+    assert api.host.changes() == []
+
+
+def test_a_template_is_not_deleted_even_if_it_is_marked(api):
+    api.host.add(104, template=1, notes=MARK)
+    assert_error(change(api, "destroy"), 403, "nothing_done", error=Mentions("template"))
+    assert api.host.changes() == []
 
 
 # Claims: the checks for room see each other
@@ -5682,7 +5767,7 @@ def test_the_clones_of_a_pool_key_join_its_pool_and_no_other(pools):
         assert change(pools, "set", 105, key=OTHER_KEY, headers=ASYNC).status == 202
         assert change(pools, "set", 105, key=DB_KEY, headers=ASYNC).status in (403, 404)
     wait_for_states(pools, ["done", "done"], 105)
-    commands = ["pct clone 109 105 --hostname web", JOIN_WEB, "pct set 105 --cores 1"]
+    commands = [pct_clone(source=109), JOIN_WEB, "pct set 105 --cores 1"]
     assert (pools.host.changes(), listed(pools, key=WEB_KEY)) == (commands, [104, 105])
 
 
@@ -5828,7 +5913,7 @@ def test_a_clone_joins_its_pool_between_the_copy_and_the_start(cluster, node, ol
     host.add_to_pool("web")
     host.add_to_pool(old_pool, 105)
     assert_success(change(cluster, "clone", pool="web"), CLONED, STARTED_CLONE)
-    assert host.changes(node) == ["pct clone 104 105 --hostname web", *commands, "pct start 105"]
+    assert host.changes(node) == [pct_clone(), *commands, "pct start 105"]
     assert listed(cluster, "pool=web") == [105]
 
 
@@ -5837,7 +5922,7 @@ def test_the_next_guest_with_a_failed_clones_id_is_in_no_pool(pools):
     assert_error(change(pools, "clone", key=WEB_KEY), 500, "incomplete", details=TEXT)
     pools.host.add(105)
     assert_error(change(pools, "destroy", 105, key=WEB_KEY), 403, "nothing_done")
-    assert pools.host.changes() == ["pct clone 104 105 --hostname web"]
+    assert pools.host.changes() == [pct_clone()]
 
 
 def test_a_clone_stays_stopped_if_its_pool_is_deleted_during_the_copy(pools):
@@ -6999,17 +7084,13 @@ def test_a_ceph_that_goes_away_after_the_image_has_grown_is_incomplete(api):
     assert_error(response, 500, "incomplete", details=Mentions("pct resize 104 rootfs +1G"))
 
 
-DATA_DISK = {"mp0": "tank:basevol-104-disk-1,mp=/srv,size=1G"}
-LINKED_CLONES = "base volume 'basevol-104-disk-{}' is still in use by linked clones"
-LINKED_CLONE = "base volume 'tank:basevol-104-disk-1' is still in use by linked clone"  # VE 9.3
+DATA_DISK = {"mp0": "tank:subvol-104-disk-1,mp=/srv,size=1G"}
 
 
 @table(
     "settings, stderr, status, outcome",
     {
-        "clones of the root disk": (DATA_DISK, LINKED_CLONES.format(0), 409, "nothing_done"),
-        "clones of a data disk": (DATA_DISK, LINKED_CLONES.format(1), 409, "incomplete"),
-        "all disks were checked first": (DATA_DISK, LINKED_CLONE, 409, "nothing_done"),
+        "an unknown error, with two volumes": (DATA_DISK, "it failed", 500, "incomplete"),
         "the storage of two volumes is away": (DATA_DISK, NO_ZFS, 500, "incomplete"),
         "only the root disk is there": ({"mp0": "a:b,mp=/srv"}, NO_ZFS, 503, "nothing_done"),
         "a bind mount is no volume": ({"mp0": "/srv,mp=/srv"}, NO_CEPH, 503, "nothing_done"),
@@ -7020,7 +7101,7 @@ LINKED_CLONE = "base volume 'tank:basevol-104-disk-1' is still in use by linked 
 def test_a_deletion_has_done_nothing_only_if_the_root_disk_stopped_it(
     api, settings, stderr, status, outcome
 ):
-    api.host.add(104, template=1, rootfs="tank:basevol-104-disk-0,size=8G", **settings)
+    api.host.add(104, rootfs="tank:subvol-104-disk-0,size=8G", **settings)
     api.host.inject("destroy", 104, stderr=stderr + "\n")
     assert_error(change(api, "destroy"), status, outcome, error=stderr, details=TEXT)
 
@@ -8206,7 +8287,7 @@ def test_a_change_may_be_queued_before_its_container_is_cloned(start, headers):
         wait_for_states(api, ["waiting", "waiting"], 105)
     assert_success(deletion.result(), "Deleted VM 105")
     assert api.host.changes()[1:] == [
-        "pct clone 104 105 --hostname web",
+        pct_clone(),
         "pct start 105",
         "pct destroy 105 --force 1",
     ]
@@ -8913,7 +8994,7 @@ def test_the_next_daemon_waits_for_a_change_that_the_old_one_is_finishing(start)
     assert_success(repeat.result(), TEXT, {"vm_id": 100, "started": True})
     assert_success(stop.result(), "Stopped VM 100")
     assert new.host.changes() == [
-        "pct clone 104 100 --hostname web",
+        pct_clone(clone=100),
         "pct start 100",
         "pct stop 100",
     ]
@@ -9029,7 +9110,7 @@ def test_after_a_crash_nothing_is_resumed(start):
     repeat = change(new, "clone", new_vm_id=None, headers=ONCE)
     error = Mentions("a volume with the id 100")
     assert_error(repeat, 500, "unknown", error=error, data={"vm_id": 100, "started": False})
-    assert new.host.changes() == ["pct clone 104 100 --hostname web"]
+    assert new.host.changes() == [pct_clone(clone=100)]
     last = restart(start, new)
     assert operations(last) == rows
     assert_success(change(last, "resize", headers=queued_key), GROWN)
@@ -9572,7 +9653,7 @@ def test_the_next_command_of_a_change_waits_for_the_quorum(cluster):
         cluster.host.wait_until_held("clone", 104)
         cluster.host.set_members(quorate=False)
     time.sleep(0.5)
-    assert cluster.host.changes() == ["pct clone 104 105 --hostname web"]
+    assert cluster.host.changes() == [pct_clone()]
     cluster.host.set_members()
     assert_success(request.result(), CLONED, STARTED_CLONE)
 
@@ -14022,7 +14103,6 @@ NEAR_MISSES = {
         (ID_TAKEN, ID_TAKEN.replace("File exists", "Input/output error")),
         (ID_TAKEN, ID_TAKEN.replace("nodes/pve1/lxc/105.conf", "firewall/105.fw")),
     ],
-    "DESTROY": [(LINKED_CLONE, f"{LINKED_CLONE}s")],
     "SET_LIVE": [(NO_PID, "unable to get memory usage"), ("open /proc/7 pid fd", "pid fd closed")],
     "ROLLBACK": [(MIGRATION_LOCK, f"start failed: {MIGRATION_LOCK}")],
     "ROLLBACK_AND_START": [(BACKUP_LOCK, f"start failed: {BACKUP_LOCK}")],
@@ -14321,6 +14401,14 @@ def test_the_demo_prints_its_page_and_the_commands_of_changes(demo):
 
 
 @needs("curl")
+def test_the_demo_deletes_its_clone_but_not_the_source(demo):
+    (line,) = (line for line in demo.examples if "/clone/delete" in line)
+    assert json.loads(demo.shell(line.replace(": 105", ": 104")))["error"] == Mentions(MARK)
+    assert demo.run_example("/clone/create")["status"] == "success"
+    assert demo.run_example("/clone/delete")["message"] == "Deleted VM 105"
+
+
+@needs("curl")
 def test_the_demos_pool_key_reaches_only_its_pool(demo):
     listed, refused = (json.loads(demo.shell(line)) for line in demo.examples if "$WEB_KEY" in line)
     assert [row["vm_id"] for row in listed["data"]] == [104]
@@ -14421,7 +14509,7 @@ def test_the_manuals_retry_gets_one_true_reply_after_a_crash(start, tmp_path):
         restart(start, old, signal.SIGKILL)
     assert client.result() == "500"
     assert json.loads((tmp_path / "lxc-reply.json").read_text())["outcome"] == "unknown"
-    assert old.host.changes() == ["pct clone 104 100 --hostname web-03"]
+    assert old.host.changes() == [pct_clone(clone=100, name="web-03")]
 
 
 @needs("curl")
@@ -14436,7 +14524,7 @@ def test_the_manuals_retry_can_be_run_again_after_it_has_printed_000(start, tmp_
     assert run_manual_retry(start(host=old.host), tmp_path / "again") == "200"
     assert json.loads((tmp_path / "again/lxc-reply.json").read_text())["data"]["vm_id"] == 100
     set_dhcp = Matches("pct set 100 --net0 .*ip=dhcp.*")
-    assert old.host.changes() == ["pct clone 104 100 --hostname web-03", set_dhcp]
+    assert old.host.changes() == [pct_clone(clone=100, name="web-03"), set_dhcp]
 
 
 @needs("curl")
@@ -14705,7 +14793,7 @@ def test_the_everyday_requests_work_once_they_are_filled_in(api, tmp_path):
         "pct snapshot 104 mine",
         "pct rollback 104 mine",
         "pct delsnapshot 104 mine",
-        "pct clone 104 100 --hostname mine",
+        pct_clone(clone=100, name="mine"),
         Matches("pct set 100 --net0 .*ip=dhcp.*"),
         "pct destroy 100 --force 1",
     ]

@@ -51,7 +51,7 @@ This key reaches only the resource pool web, which has container 104:
 
 WEB_KEY={web_key}
 curl -sS -H "X-API-Key: $WEB_KEY" {url}/resource/vm/list
-curl -sS -H "X-API-Key: $WEB_KEY" -X DELETE "{url}/clone/delete?vm_id=106"
+curl -sS -H "X-API-Key: $WEB_KEY" "{url}/resource/vm/status?vm_id=106"
 
 Proxmox commands run by your requests:
 """
@@ -133,10 +133,11 @@ def update_usage(host, vm_id, config, seconds, load, memory_demand):
 def run_demo(directory, port, command):
     """Run the daemon until the demo is interrupted, and return the exit status."""
     host = Host(directory)
-    host.add(104, running=True, hostname="web-01", tags="web")
+    host.add(104, running=True, hostname="web-01", tags="web", notes="")
     volume = "local-lvm:vm-106-disk-1,mp=/srv/db,size=20G"
-    host.add(106, running=True, hostname="db-01", cores=4, memory=8192, mp0=volume, tags="db")
-    host.add(107, hostname="batch", cores=None, tags="batch")
+    resources = {"cores": 4, "memory": 8192, "mp0": volume}
+    host.add(106, running=True, hostname="db-01", tags="db", notes="", **resources)
+    host.add(107, hostname="batch", cores=None, tags="batch", notes="")
     host.add_to_pool("web", 104)
     started = time.time() - UPTIME_SECONDS
     for vm_id in (104, 106):

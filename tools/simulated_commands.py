@@ -383,6 +383,10 @@ def set_option(property_string, name, value):
     return property_string.replace(f"{name}={old}", f"{name}={value}")
 
 
+def format_description(text):
+    return "".join("#" + line.replace(":", "%3A") + "\n" for line in text.splitlines())
+
+
 def random_mac():
     return "BC:24:12:" + os.urandom(3).hex(":").upper()
 
@@ -466,10 +470,9 @@ def pct_snapshot(options, vm_id, name):
     if name in container.sections:
         raise CommandError(f"snapshot name '{name}' already used")
     container.run_task("snapshot", lock="snapshot")
-    description = options.get("description", "").splitlines()
     container.sections[name] = {
         **container.config,
-        "#": "".join("#" + line.replace(":", "%3A") + "\n" for line in description),
+        "#": format_description(options.get("description", "")),
         "snaptime": str(int(time.time())),
     }
     container.config["parent"] = name
@@ -500,7 +503,8 @@ def pct_rollback(options, vm_id, name):
     container.check_lock()
     set_running(ROOT, vm_id, False)
     container.run_task("rollback", lock="rollback")
-    container.sections[""] = {**without(snapshot, "#", "snaptime"), "parent": name}
+    notes = container.config.get("#", "")
+    container.sections[""] = {**without(snapshot, "snaptime"), "#": notes, "parent": name}
     container.save()
     if options.get("start") == "1":
         pct_start({}, vm_id)
@@ -524,7 +528,9 @@ def pct_clone(options, vm_id, new_id):
         raise CommandError("Full clone of a running container is only possible from a snapshot")
 
     config = source.snapshot(options["snapname"]) if "snapname" in options else source.config
-    config = without(config, "#", "snaptime", "parent", "template")
+    config = without(config, "snaptime", "parent", "template")
+    if "description" in options:
+        config["#"] = format_description(options["description"])
     config["hostname"] = options.get("hostname", config["hostname"])
     for name in config:
         if name == "rootfs" or name.startswith("mp"):
@@ -644,7 +650,7 @@ PCT_OPTIONS = {
     "set": ["cores", "memory", "swap", "net0", "onboot", "lock", "protection"],
     "snapshot": ["description"],
     "rollback": ["start"],
-    "clone": ["hostname", "storage", "full", "snapname"],
+    "clone": ["hostname", "description", "storage", "full", "snapname"],
     "destroy": ["force"],
     "shutdown": ["timeout", "forceStop"],
     "reboot": ["timeout"],

@@ -235,10 +235,15 @@ class Host:
         The options are `running`, `node`, `snapshots` (a list of names), `ha` (see `set_ha`),
         `lines` (raw lines for the configuration file), and any setting of the container, such as
         `cores=4`. A setting that is None is left out.
+
+        Unless `notes` are given, the container's Notes allow its deletion. So a test of another
+        refusal cannot pass merely because that sentence is missing.
         """
         self.add_many([vm_id], **options)
 
-    def add_many(self, vm_ids, running=False, node=None, snapshots=(), ha=None, lines=(), **extra):
+    def add_many(
+        self, vm_ids, running=False, node=None, snapshots=(), ha=None, lines=(), notes=None, **extra
+    ):
         """Create several containers at once, with the options of `add`."""
         for vm_id in vm_ids:
             mac = "BC:24:11:" + next(self.serial_numbers).to_bytes(3, "big").hex(":").upper()
@@ -254,7 +259,8 @@ class Host:
                 "lxc.": "".join(f"{line}\n" for line in lines),
             }
             settings = {key: value for key, value in settings.items() if value is not None}
-            sections = {"": settings}
+            own_notes = f"lxc_autoscale_api may delete VM {vm_id}." if notes is None else notes
+            sections = {"": {**settings, "#": commands.format_description(own_notes)}}
             for name in snapshots:
                 sections[name] = {**commands.without(settings, "lock"), "snaptime": 1795461031}
             write_file(self.config_path(vm_id, node or self.name), commands.format_config(sections))
