@@ -143,6 +143,7 @@ MIB = 1 << 20
 GIB = 1 << 30
 PERCENT = 0.01
 EXT4_OVERHEAD = 2 * PERCENT  # of a disk's size, for its journal and inode tables
+TABLES_TAKE_ROOM = ("lvmthin", "nfs")  # the types of storage on which that is worth a check
 T = TypeVar("T")
 Function = TypeVar("Function", bound=Callable[..., Any])
 JSON = dict[str, Any]  # a JSON object
@@ -417,9 +418,9 @@ def grow_disk(
     With `current_size` (0 means none), a repeated request gets 409 once the disk has grown.
     A growth beyond `containers.max_disk_gb` gets 400. On LVM-thin and NFS, a growth itself takes
     about a sixtieth of the added size, and gets 409 if that is known not to fit beside recent
-    clones and growths. NFS 4.2 has no such cost, but is treated alike. Otherwise, adding more than
-    the storage has free succeeds with a warning, except on thick LVM. The check for free space
-    ignores LVM's autoextend.
+    clones and growths, and a thin pool's reserve. NFS 4.2 has no such cost, but is treated alike.
+    Otherwise, adding more than the storage has free succeeds with a warning, except on thick LVM.
+    The check for free space ignores LVM's autoextend.
 
     The errors `disk is already at specified size` and `unable to shrink disk size` mean that the
     disk is larger than its `size=`. If you grew it while a `rootfs` change was pending, run
@@ -462,19 +463,19 @@ def claim_room_to_grow(change: Change, disk: Disk, added_gb: int) -> list[str]:
         if not storage or storage.kind == "lvm":  # thick LVM reserves the new size, or refuses
             return []
         try:
-            free = fetch_free_space_or_report(change.node, storage)
+            space = fetch_space_or_report(change.node, storage)
         except ApiError:  # lvs has timed out, or could not be started
-            free = reported_space(change.node, storage).free
+            space = reported_space(change.node, storage)
     except ApiError:
         return []  # the free space is unknown, which is no reason to refuse
     cost = ""
-    if storage.kind in ("lvmthin", "nfs"):
+    if storage.kind in TABLES_TAKE_ROOM:
         need = Claim(data=0, tables=added_gb * GIB / 60)
         cost = f"; adding {added_gb} GB takes {in_unit(need.tables, GIB)} GB for inode tables"
-        claim_room(change, storage, free, need, cost, is_copy=False)
-    if free is None or free >= added_gb * GIB:
+        claim_room(change, storage, space, need, cost)
+    if space.free is None or space.free >= added_gb * GIB:
         return []
-    shortage = f"storage '{storage.name}' has only {in_unit(free, GIB)} GB left{cost}"
+    shortage = f"storage '{storage.name}' has only {in_unit(space.free, GIB)} GB left{cost}"
     return [f"The disk has grown by {added_gb} GB, but {shortage}"]
 
 
@@ -519,8 +520,19 @@ def verify_resize(change: Change, disk: str, wanted: int, step: Step) -> str | N
     is_heavy=True,
 )
 def create_snapshot(change: Change, vm_id: int, snapshot_name: str, description: str = "") -> None:
-    """Create a snapshot of a container."""
+    """Create a snapshot of a container.
+
+    It gets a warning if Proxmox reports less than twice the reserve left on one of its thin pools.
+    """
+    # A snapshot is never refused for room, because a nightly job prunes only after a new one.
     change.pct(SNAPSHOT, snapshot_name, description=description or None)
+    names = {disk.storage for disk in change.ct.conf.disks.values()}
+    with suppress(ApiError):  # the snapshot has succeeded, even if no report can be read
+        for storage in storages().values():
+            space = reported_space(change.node, storage) if storage.name in names else Space()
+            if space.free is not None and space.free < 2 * space.reserve:
+                left = f"Storage '{storage.name}' has only {in_unit(space.free, GIB)} GB left"
+                change.warn(f"{left}; make room, because its guests lose writes once it is full")
 
 
 @Endpoint(
@@ -671,16 +683,16 @@ def clone(
     drive the source into the HA state `error`. A source in `freeze` or `error` can be cloned. A
     source that HA's manager has not listed yet can be cloned if it is in its requested HA state.
 
-    For a full clone to LVM-thin, the check for free space adds 2 % of each disk's `size=` to its
-    usage, for the new file system. A usage from `lvs` usually includes that share, so there the
+    For a full clone to LVM-thin or NFS, the check for free space adds 2 % of each disk's `size=` to
+    its usage, for the new file system. A usage from `lvs` usually includes that share, so there the
     larger of the two counts. A template on LVM-thin is usually inactive until its first full
     clone, so its usage is unknown; on VE 9, so is that of a container that has not run since the
     boot.
 
     A clone that would fit can get 409 just after a deletion, if the target compresses data, or if
     the source's usage includes zeros, deleted data or the padding of small files (ZFS). So can a
-    copy to LVM-thin of a very large disk, whose file system needs less than those 2 %, and a copy
-    beside an unfinished one, because what that has already written counts twice.
+    copy of a very large disk, whose file system needs less than those 2 %, and a clone beside an
+    unfinished copy, because what that has already written counts twice.
 
     An intact clone gets 500 if the storage ends up nearly full, or if another disk of the node
     fails during the copy. A half-made clone can leave a volume that no container shows, even after
@@ -880,29 +892,27 @@ class Claim(NamedTuple):
     tables: float  # ext4 writes its inode tables mostly after pct has succeeded
 
 
-def claim_room(
-    change: Change, storage: Storage, free: float | None, need: Claim, advice: str, is_copy: bool
-) -> None:
-    """Refuse a change that does not fit beside the claims of others, or else claim its bytes."""
+def claim_room(change: Change, storage: Storage, space: Space, need: Claim, advice: str) -> None:
+    """Refuse a change that does not fit beside the reserve and other claims, or claim its bytes."""
     place = f"{change.node.name}/{storage.name}" if is_local_storage(storage.name) else storage.name
-
-    def fits(room: float) -> bool:
-        return sum(need) < room if is_copy else sum(need) <= room  # a copy must not end up full
-
+    free = math.inf if space.free is None else space.free
+    spare = free - space.reserve - sum(need)
+    # Claims overstate, because what a change has already written counts twice. That must not
+    # refuse a small change, such as an autoscaler's growth.
+    is_small = sum(need) <= free * PERCENT
     operations.drop_lapsed_claims()
     with operations.lock:
         claims = [each.claims[place] for each in operations.claimants if place in each.claims]
-        # What a copy has written so far counts twice, which must not refuse an autoscaler's growth.
-        claimed = sum(claim.tables + (claim.data if is_copy else 0) for claim in claims)
-        if sum(need) == 0:  # an unchecked copy, as to ZFS, is refused only by a full storage
-            claimed = 0
-        if free is None or fits(free - claimed):
+        claimed = 0 if is_small else sum(map(sum, claims))
+        if claimed <= spare and need.data < free:  # a copy must not leave its storage full
             if storage.kind != "lvm":  # thick LVM reserves the space itself
                 operations.add_claim(change.operation, place, need)
             return
     room = f"storage '{storage.name}', which has {in_unit(free, GIB)} GB left"
-    if fits(free):
-        room += f"; recent changes have claimed {in_unit(claimed, GIB)} GB of that"
+    if space.reserve:
+        room += f" and must keep a reserve of {in_unit(space.reserve, GIB)} GB"
+    if 0 <= spare < claimed:
+        room += f"; recent changes have claimed {in_unit(claimed, GIB)} GB there"
         room += ", for up to ten minutes after their end"
     if free == 0 and storage.kind == "lvmthin":
         room += f"; run lvs on node '{change.node.name}' to see whether the pool's data or"
@@ -933,26 +943,29 @@ def claim_room_for_clone(change: Change, target_name: str | None, is_copy: bool)
 def claim_room_for_disks(
     change: Change, sources: dict[str, Storage], target: Storage, is_copy: bool
 ) -> None:
-    ct, is_thin = change.ct, target.kind == "lvmthin"
-    data = tables = 0.0
-    parts = "its data and 2 %" if is_copy else "2 %"
-    advice = f"; it needs {parts} of each disk's size" if is_thin else ""
+    ct, data, tables, advice = change.ct, 0.0, 0.0, ""
     for disk, source in sources.items():
-        overhead = (ct.conf.size(disk) or 0) * EXT4_OVERHEAD if is_thin else 0
+        overhead = (
+            (ct.conf.size(disk) or 0) * EXT4_OVERHEAD if target.kind in TABLES_TAKE_ROOM else 0
+        )
         size = fetch_data_size(ct, disk, source, target, overhead) if is_copy else 0
         if size is None:
             size, reason = assume_data_size(ct, disk, source)
             advice += f"; {reason}"
         data += size
         tables += overhead
-    # pct fstrim fails on a template, whose volumes are read-only.
-    if not ct.conf.is_template and any(each.kind == "lvmthin" for each in sources.values()):
+    parts = {"data": data, "inode tables": tables}
+    if needs := [f"{in_unit(size, GIB)} GB for {part}" for part, size in parts.items() if size]:
+        advice = f"; it needs {' and '.join(needs)}{advice}"
+    # lvs and du count deleted data. pct fstrim fails on a template, whose volumes are read-only.
+    may_trim = any(each.kind == "lvmthin" or "path" in each.options for each in sources.values())
+    if may_trim and not ct.conf.is_template:
         trim = f"first run this command, and do not interrupt it: pct fstrim {ct.vm_id}"
         advice += f"; if the source has deleted much data, {trim}"
-    free = fetch_free_space_or_report(ct.node, target)
-    if free is None and is_thin:
+    space = fetch_space_or_report(ct.node, target)
+    if space.free is None and target.kind == "lvmthin":
         change.warn(f"Could not check with lvs whether the clone fits on storage '{target.name}'")
-    claim_room(change, target, free, Claim(data, tables), advice, is_copy)
+    claim_room(change, target, space, Claim(data, tables), advice)
 
 
 def fetch_data_size(
@@ -1015,7 +1028,7 @@ def verify_copy(
     for storage in targets:
         if storage.kind != "lvmthin" and "path" not in storage.options:
             continue  # ZFS fails with an error, Ceph waits for room, and thick LVM has reserved it
-        free = change.read(fetch_free_space, node, storage)  # a report may predate the copy
+        free = change.read(fetch_space, node, storage).free  # a report may predate the copy
         is_full = f"storage '{storage.name}' is full"
         if free is None:
             tool = "lvs" if storage.kind == "lvmthin" else "df"
@@ -3135,18 +3148,19 @@ def fetch_thin_space(node: Node, storage: Storage, name: str) -> Space:
         return Space()
     size, data_percent, metadata_percent = map(float, found.groups("0")[:3])
     free_percent = max(0, 99.9 - data_percent) if metadata_percent < 99.9 else 0
-    return Space(size * data_percent * PERCENT, size * free_percent * PERCENT)
+    used, free = size * data_percent * PERCENT, size * free_percent * PERCENT
+    return Space(used, free, storage.reserve(size))
 
 
-def fetch_free_space(node: Node, storage: Storage) -> float | None:
-    """Return the bytes that can be written to a storage now, or None if it does not tell."""
+def fetch_space(node: Node, storage: Storage) -> Space:
+    """Return what a storage says about its free space now."""
     if storage.kind == "lvmthin":
-        return fetch_thin_space(node, storage, storage.options.get("thinpool", "")).free
+        return fetch_thin_space(node, storage, storage.options.get("thinpool", ""))
     if storage.kind == "zfspool":
-        return fetch_zfs_size(node, storage.options.get("pool", ""), "available")
+        return Space(free=fetch_zfs_size(node, storage.options.get("pool", ""), "available"))
     if "path" in storage.options:  # a directory, NFS, CIFS or btrfs
-        return fetch_space_at_path(node, storage)
-    return None
+        return Space(free=fetch_space_at_path(node, storage))
+    return Space()
 
 
 def fetch_space_at_path(node: Node, storage: Storage) -> int | None:
@@ -3163,9 +3177,9 @@ def fetch_space_at_path(node: Node, storage: Storage) -> int | None:
     return available if available >= MIN_AVAILABLE else 0
 
 
-def fetch_free_space_or_report(node: Node, storage: Storage) -> float | None:
-    free = fetch_free_space(node, storage)
-    return reported_space(node, storage).free if free is None else free
+def fetch_space_or_report(node: Node, storage: Storage) -> Space:
+    space = fetch_space(node, storage)
+    return reported_space(node, storage) if space.free is None else space
 
 
 def fetch_zfs_size(node: Node, dataset: str, zfs_property: str) -> int | None:
@@ -4051,12 +4065,17 @@ class Storage(NamedTuple):
         name = volume.name.removesuffix(".raw") if self.kind == "btrfs" else volume.name
         return f"{self.options['path']}/images/{volume.owner}/{name}"
 
+    def reserve(self, size: float) -> float:
+        """Return the bytes that stay free for the guests' writes, which a full thin pool loses."""
+        return min(size * 5 * PERCENT, 50 * GIB) if self.kind == "lvmthin" else 0
+
 
 class Space(NamedTuple):
     """The bytes of a storage or a volume. None means unknown."""
 
     used: float | None = None
     free: float | None = None  # that can still be written
+    reserve: float = 0  # the part of `free` that no clone or growth may take
 
 
 class HAState(NamedTuple):
@@ -4447,7 +4466,8 @@ def reported_space(node: Node, storage: Storage) -> Space:
     line = rf"(?m)^pve[\d.]*-storage[\d.-]*{key}:(\d+):(\d+):(\d+)$"
     rows = re.findall(line, read_pve(".rrd", may_wait=False))
     sent, size, used = max((list(map(int, row)) for row in rows), default=[0, 0, 0])
-    return Space(used, max(0, size - used)) if size and is_recent(sent) else Space()
+    space = Space(used, max(0, size - used), storage.reserve(size))
+    return space if size and is_recent(sent) else Space()
 
 
 @in_time

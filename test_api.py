@@ -1517,12 +1517,13 @@ def test_a_template_is_not_grown(api):
 
 @table(
     "percent, warnings",
-    {"room": (94.8, []), "no room": (95, [Mentions("local-lvm", "4.9 GB", "5 GB", "0.08 GB")])},
+    {"room": (79.8, []), "no room": (80, [Mentions("local-lvm", "19.9 GB", "20 GB", "0.33 GB")])},
 )
 def test_growing_by_more_than_the_thin_pool_has_left_is_a_warning(api, percent, warnings):
     api.host.add(104)
     api.host.fill_pool("pve/data", percent)
-    assert_success(change(api, "resize"), GROWN, warned(warnings))
+    grown = "Storage increased by 20 GB for VM 104"
+    assert_success(change(api, "resize", disk_size=20), grown, warned(warnings))
 
 
 @table(
@@ -1608,7 +1609,7 @@ def test_a_growth_on_an_unusable_thin_pool_can_be_repeated_once_there_is_room(ap
 def test_without_an_answer_from_lvs_a_growth_goes_by_the_report(start, fault):
     api = start(proxmox={"read_timeout_seconds": 1})
     api.host.add(104)
-    api.host.report_storage("local-lvm", 100 * GIB, 99 * GIB)
+    api.host.report_storage("local-lvm", 100 * GIB, 94 * GIB)  # 1 GB beside the reserve
     if fault == "fails":
         api.host.inject("lvs", "all", **LVS_FAILS)
     elif fault == "hangs":
@@ -1616,7 +1617,7 @@ def test_without_an_answer_from_lvs_a_growth_goes_by_the_report(start, fault):
     else:
         (api.host.directory / "bin/lvs").unlink()
     response = change(api, "resize", disk_size=61)
-    assert_error(response, 409, "nothing_done", error=Mentions("1 GB left"))
+    assert_error(response, 409, "nothing_done", error=Mentions("6 GB left"))
     assert change(api, "resize", disk_size=60).status == 200
     assert api.host.changes() == ["pct resize 104 rootfs +60G"]
 
@@ -1647,9 +1648,9 @@ def test_a_growth_goes_on_if_the_list_of_storages_cannot_be_read(api):
 
 def test_a_failed_growth_has_no_warning_of_an_overbooking(api):
     api.host.add(104)
-    api.host.fill_pool("pve/data", 99)
+    api.host.fill_pool("pve/data", 90)
     api.host.inject("resize", 104, stderr="an unknown error\n")
-    response = change(api, "resize")
+    response = change(api, "resize", disk_size=20)
     assert_error(response, 500, "incomplete", details=Mentions("an unknown error"))
     assert "has grown" not in response.body["details"]
 
@@ -3418,7 +3419,7 @@ def test_a_clone_that_does_not_fit_its_thin_pool_is_refused(
     cluster, node, parameters, pool, storage
 ):
     add_clone_source(cluster.host, node)
-    cluster.host.fill_pool(pool, 95, node=node)
+    cluster.host.fill_pool(pool, 90, node=node)
     response = change(cluster, "clone", **parameters)
     assert_error(response, 409, "nothing_done", error=Mentions(storage))
     assert cluster.host.changes() == []
@@ -3451,7 +3452,7 @@ def test_lvs_tells_the_usage_of_volumes_without_a_report(
     host.report_container(104, disk=5 * GIB if running else 0)
     host.fill_volume("pve/vm-104-disk-0", 8, root_gb, node)
     host.fill_volume("other/vm-104-disk-1", 64, data_gb, node)
-    host.fill_pool("pve/data", 80, node=node)
+    host.fill_pool("pve/data", 75, node=node)
     response = change(cluster, "clone", storage="local-lvm")
     if status == 200:
         assert_success(response, CLONED, STARTED_CLONE)
@@ -3475,7 +3476,7 @@ def test_fstrim_is_proposed_for_a_thin_source_but_no_template(api, settings, is_
     api.host.report_container(104, disk=5 * GIB if "running" in settings else 0)
     api.host.fill_volume("pve/vm-104-disk-0", 8, 5)
     api.host.fill_volume("pve/vm-104-disk-1", 8, 3)
-    api.host.fill_pool("other/more", 96)
+    api.host.fill_pool("other/more", 91)
     response = change(api, "clone", storage="second", full=True)
     assert_error(response, 409, "nothing_done", error=Mentions("does not fit"))
     assert ("pct fstrim 104" in response.body["error"]) == is_proposed
@@ -3496,14 +3497,25 @@ def test_fstrim_is_not_proposed_for_a_source_on_another_kind_of_storage(api):
     api.host.fill_dataset("rpool/data/subvol-104-disk-0", 5, 5)
     api.host.set_available("nas", GIB)
     response = change(api, "clone", storage="nas")
-    assert_error(response, 409, "nothing_done", error=Matches(".* has 1 GB left"))
+    assert_error(response, 409, "nothing_done", error=Mentions("has 1 GB left"))
+    assert "fstrim" not in response.body["error"]
+
+
+@table("settings, is_proposed", {"a container": ({}, True), "a template": ({"template": 1}, False)})
+@pytest.mark.parametrize("storage", ["local", "nas", "btrfs"])
+def test_fstrim_is_proposed_for_a_source_that_du_measures(api, storage, settings, is_proposed):
+    api.host.add(104, rootfs=f"{storage}:104/disk.raw,size=8G", **settings)
+    api.host.fill_pool("pve/data", 90)
+    response = change(api, "clone", storage="local-lvm", full=True)
+    assert_error(response, 409, "nothing_done", error=Mentions("does not fit"))
+    assert ("pct fstrim 104" in response.body["error"]) == is_proposed
 
 
 # `before` and `after` are the usage of pve/data in percent, which is also GB.
 @table(
     "parameters, before, after",
     {
-        "it just fits": ({}, 94.7, 99.8),
+        "it just fits": ({}, 89.7, 99.8),
         "the source's pool is nearly full": ({"storage": "second"}, 96, 96),
         "somebody else fills the source's pool": ({"storage": "second"}, 94, 100),
     },
@@ -3526,7 +3538,7 @@ def test_a_clone_succeeds_if_its_own_thin_pool_has_room(api, parameters, before,
 )
 def test_a_clone_that_fills_its_thin_pool_is_incomplete(cluster, node, disks, pool):
     add_clone_source(cluster.host, node, **disks)
-    cluster.host.fill_pool(pool, 94, node=node)
+    cluster.host.fill_pool(pool, 89, node=node)
     response = clone_and_meanwhile(cluster, lambda: cluster.host.fill_pool(pool, 100, node=node))
     assert_error(response, 500, "incomplete", details=TEXT, data=STOPPED_CLONE)
 
@@ -3630,7 +3642,8 @@ def test_a_clone_that_exceeds_what_a_storage_reports_is_refused(api, storage, ve
     api.host.set_available("local", None)
     api.host.set_available("btrfs", None)
     api.host.inject("lvs", "all", **LVS_FAILS)
-    api.host.report_storage(storage, 100 * GIB, 96 * GIB, version=version)
+    reserve_gb = 5 if storage == "second" else 0
+    api.host.report_storage(storage, 100 * GIB, (96 - reserve_gb) * GIB, version=version)
     assert_fits(api, False, storage=storage)
 
 
@@ -3721,11 +3734,11 @@ def test_a_copy_to_a_thin_pool_needs_room_for_its_file_system(
     host.report_container(104, disk=5 * GIB if running else 0)
     host.fill_volume("other/vm-104-disk-0", 1000, lvs_gb, node)
     host.fill_dataset("rpool/data/subvol-104-disk-0", 1, 10, node)
-    host.fill_pool("pve/data", 100 - needed_gb, node=node)  # the last 0.1 GB do not count as free
-    error = Mentions("local-lvm", "its data and 2 % of each disk's size")
+    host.fill_pool("pve/data", 95 - needed_gb, node=node)  # the last 0.1 GB do not count as free
+    error = Mentions("local-lvm", "it needs")
     assert_error(change(cluster, "clone", storage="local-lvm"), 409, "nothing_done", error=error)
     assert host.changes() == []
-    host.fill_pool("pve/data", 99.8 - needed_gb, node=node)
+    host.fill_pool("pve/data", 94.8 - needed_gb, node=node)
     assert_fits(cluster, True, storage="local-lvm")
 
 
@@ -3734,7 +3747,7 @@ def test_a_copy_to_a_thin_pool_needs_room_for_its_file_system(
     {
         "both disks go to one thin pool": ({"full": True, "storage": "local-lvm"}, False),
         "each goes to its own thin pool": ({"full": True}, True),
-        "another kind of storage": ({"full": True, "storage": "nas"}, True),
+        "another kind of storage": ({"full": True, "storage": "btrfs"}, True),
     },
 )
 def test_a_new_file_system_counts_only_on_the_thin_pool_that_gets_it(api, parameters, fits):
@@ -3742,10 +3755,23 @@ def test_a_new_file_system_counts_only_on_the_thin_pool_that_gets_it(api, parame
     api.host.add(104, template=1, rootfs=rootfs, mp0=mp0)
     api.host.fill_volume("pve/base-104-disk-0", 500, 0.25)
     api.host.fill_volume("other/base-104-disk-1", 500, 0.25)
-    api.host.fill_pool("pve/data", 85)
-    api.host.fill_pool("other/more", 85)
-    api.host.set_available("nas", GIB)
+    api.host.fill_pool("pve/data", 80)
+    api.host.fill_pool("other/more", 80)
+    api.host.set_available("btrfs", GIB)
     assert_fits(api, fits, **parameters)
+
+
+def test_a_copy_to_nfs_needs_room_for_its_inode_tables(api):
+    api.host.add(104, rootfs="local:104/disk.raw,size=100G")
+    api.host.fill_image("/var/lib/vz/images/104/disk.raw", 5)
+    api.host.set_available("nas", 7 * GIB - MIB)
+    error = Mentions("'nas'", "5 GB for data and 2 GB for inode tables")
+    assert_error(change(api, "clone", storage="nas"), 409, "nothing_done", error=error)
+    api.host.set_available("nas", 7 * GIB + MIB)
+    assert_fits(api, True, storage="nas")
+    assert_error(
+        change(api, "clone", storage="nas", new_vm_id=106), 409, "nothing_done", error=CLAIMED
+    )
 
 
 @pytest.mark.parametrize("full", [True, False])
@@ -3811,7 +3837,7 @@ def test_a_clone_without_usage_and_size_is_refused_only_by_a_full_file_system(ap
 def test_du_tells_the_usage_of_an_image(cluster, node, volume, path):
     cluster.host.add(104, node=node, rootfs=f"{volume},size=100G")
     cluster.host.fill_image(path, 5, node)
-    for percent, fits in (93, False), (92.8, True):  # it needs 5 GB and 2 % of its size
+    for percent, fits in (88, False), (87.8, True):  # it needs 5 GB and 2 % of its size
         cluster.host.fill_pool("pve/data", percent, node=node)
         assert_fits(cluster, fits, storage="local-lvm")
     calls = [(call.node, call.argv) for call in cluster.host.calls("du")]
@@ -4280,7 +4306,10 @@ def test_a_killed_copy_is_found_at_the_end_of_a_long_warning_that_is_left_out(ap
 
 
 def add_tight_template(host, free_gb, vm_id=104):
-    """Each linked clone of this template needs 2 GB on the thin pool, and none elsewhere."""
+    """Each linked clone of this template needs 2 GB on the thin pool, and none elsewhere.
+
+    `free_gb` is the room beside the pool's reserve.
+    """
     host.add(
         vm_id,
         template=1,
@@ -4288,12 +4317,12 @@ def add_tight_template(host, free_gb, vm_id=104):
         mp0=f"local-lvm:base-{vm_id}-disk-1,mp=/a,size=40G",
         mp1=f"local-zfs:basevol-{vm_id}-disk-2,mp=/b,size=900G",
     )
-    host.fill_pool("pve/data", 99.9 - free_gb)
+    host.fill_pool("pve/data", 94.9 - free_gb)
 
 
 def test_a_linked_clone_needs_room_on_a_thin_pool(api):
     add_tight_template(api.host, 1.9)
-    error = Mentions("VM 104", "'local-lvm'", "2 %")
+    error = Mentions("VM 104", "'local-lvm'", "needs 2 GB for inode tables")
     assert_error(change(api, "clone"), 409, "nothing_done", error=error)
     assert api.host.changes() == []
     add_tight_template(api.host, 2.1)
@@ -4409,6 +4438,78 @@ def test_a_template_is_not_deleted_even_if_it_is_marked(api):
     assert api.host.changes() == []
 
 
+# The reserve of a thin pool
+
+
+@on_both_nodes
+@pytest.mark.parametrize("name", ["a growth", "a linked clone", "a full clone"])
+@table(
+    "size_gb, reserve_gb, too_full, full_enough",
+    {"5 %": (100, 5, 93, 92.8), "at most 50 GB": (2000, 50, 97.4, 97.2)},
+)
+def test_a_change_must_leave_the_reserve_of_a_thin_pool(
+    cluster, node, name, size_gb, reserve_gb, too_full, full_enough
+):
+    cluster.host.fill_pool("pve/data", too_full, node=node, size_gb=size_gb)
+    error = Mentions("does not fit", f"reserve of {reserve_gb} GB", "2 GB for inode tables")
+    assert_error(claim_2_gb(cluster, name, 104, node), 409, "nothing_done", error=error)
+    assert cluster.host.changes() == []
+    cluster.host.fill_pool("pve/data", full_enough, node=node, size_gb=size_gb)
+    assert claim_2_gb(cluster, name, 104, node).status == 200
+
+
+def test_even_a_small_change_must_leave_the_reserve(api):
+    api.host.add(104)
+    api.host.fill_pool("pve/data", 95)
+    response = change(api, "resize", disk_size=1)
+    assert_error(response, 409, "nothing_done", error=Mentions("4.9 GB left", "reserve of 5 GB"))
+
+
+def test_a_refused_copy_names_its_data_and_its_inode_tables(api):
+    add_clone_source(api.host, "proxmox")
+    api.host.fill_pool("pve/data", 90)
+    error = Mentions("9.9 GB left", "reserve of 5 GB", "5 GB for data and 0.16 GB for inode tables")
+    assert_error(change(api, "clone"), 409, "nothing_done", error=error)
+
+
+@on_both_nodes
+@table(
+    "storage, size_gb, free_gb, warns",
+    {
+        "twice the reserve": ("local-lvm", 100, 10, False),
+        "less than that": ("local-lvm", 100, 9, True),
+        "a full pool": ("local-lvm", 100, 0, True),
+        "a large pool": ("local-lvm", 4000, 100, False),
+        "a large pool with less": ("local-lvm", 4000, 99, True),
+        "the pool of a mount point": ("second", 100, 9, True),
+        "another kind of storage": ("local-zfs", 100, 0, False),
+    },
+)
+def test_a_snapshot_warns_of_a_nearly_full_thin_pool(
+    cluster, node, storage, size_gb, free_gb, warns
+):
+    disks = {"mp0": "second:a,mp=/a,size=1G", "mp1": "local-zfs:b,mp=/b,size=1G"}
+    cluster.host.add(104, node=node, **disks)
+    cluster.host.report_storage(storage, size_gb * GIB, (size_gb - free_gb) * GIB, node)
+    warnings = [Mentions(f"'{storage}'", f"{free_gb} GB left")] if warns else []
+    assert_success(change(cluster, "snapshot"), TEXT, warned(warnings))
+    assert (cluster.host.changes(), cluster.host.calls("lvs")) == (["pct snapshot 104 new"], [])
+
+
+def test_a_snapshot_does_not_warn_of_a_pool_that_it_does_not_use(cluster):
+    cluster.host.add(104)
+    cluster.host.report_storage("second", **FULL_STORAGE)
+    cluster.host.report_storage("local-lvm", **FULL_STORAGE, node="pve2")
+    assert_success(change(cluster, "snapshot"), TEXT)
+
+
+def test_a_snapshot_succeeds_if_the_list_of_storages_cannot_be_read(api):
+    api.host.add(104)
+    (api.host.pve / "storage.cfg").unlink()
+    (api.host.pve / "storage.cfg").mkdir()
+    assert_success(change(api, "snapshot"), TEXT)
+
+
 # Claims: the checks for room see each other
 
 CLAIMED = Mentions("does not fit", "recent changes")
@@ -4431,18 +4532,18 @@ def claim_2_gb(api, name, vm_id, node=None):
 @pytest.mark.parametrize("second", CLAIMS)
 @pytest.mark.parametrize("first", CLAIMS)
 def test_a_change_leaves_room_for_the_inode_tables_of_a_recent_one(api, first, second):
-    api.host.fill_pool("pve/data", 96)
+    api.host.fill_pool("pve/data", 91)
     assert claim_2_gb(api, first, 104).status == 200
     commands = api.host.changes()
     assert_error(claim_2_gb(api, second, 106), 409, "nothing_done", error=CLAIMED)
     assert api.host.changes() == commands
-    api.host.fill_pool("pve/data", 95.8)
+    api.host.fill_pool("pve/data", 90.8)
     assert claim_2_gb(api, second, 106).status == 200
 
 
 def test_a_refusal_does_not_blame_recent_changes_if_waiting_cannot_help(api):
     assert claim_2_gb(api, "a growth", 104).status == 200
-    api.host.fill_pool("pve/data", 99)
+    api.host.fill_pool("pve/data", 94)
     response = claim_2_gb(api, "a growth", 106)
     assert (response.status, "recent" in response.body["error"]) == (409, False)
 
@@ -4450,7 +4551,7 @@ def test_a_refusal_does_not_blame_recent_changes_if_waiting_cannot_help(api):
 def test_of_simultaneous_changes_only_those_pass_that_fit_together(start):
     api = start(proxmox={"max_commands": 20})
     api.host.add_many(range(110, 122))
-    api.host.fill_pool("pve/data", 93)
+    api.host.fill_pool("pve/data", 88)
     growths = [
         api.background(change, api, "resize", vm_id, disk_size=120) for vm_id in range(110, 122)
     ]
@@ -4461,7 +4562,7 @@ def test_a_growth_claims_its_room_even_if_the_free_space_is_unknown(api):
     api.host.inject("lvs", "all", **LVS_FAILS)
     assert claim_2_gb(api, "a growth", 104).status == 200
     api.host.clear_fault("lvs", "all")
-    api.host.fill_pool("pve/data", 96)
+    api.host.fill_pool("pve/data", 91)
     assert_error(claim_2_gb(api, "a growth", 106), 409, "nothing_done", error=CLAIMED)
 
 
@@ -4469,7 +4570,7 @@ def test_a_growth_claims_its_room_even_if_the_free_space_is_unknown(api):
     "stderr, status", {"nothing_done": ("CT is locked (backup)", 200), "incomplete": ("odd", 409)}
 )
 def test_a_failed_change_keeps_its_claim_unless_it_did_nothing(api, stderr, status):
-    api.host.fill_pool("pve/data", 96)
+    api.host.fill_pool("pve/data", 91)
     api.host.inject("resize", 104, stderr=f"{stderr}\n")
     assert claim_2_gb(api, "a growth", 104).status != 200
     assert claim_2_gb(api, "a growth", 106).status == status
@@ -4499,22 +4600,29 @@ def add_sources_of_5_gb(host, nodes=(None, None)):
         host.fill_volume(f"other/vm-{vm_id}-disk-0", 10, 5, node)
 
 
-def test_only_another_copy_yields_to_the_data_of_an_unfinished_copy(start):
+def test_every_large_change_yields_to_the_data_of_an_unfinished_copy(start):
     api = start(proxmox={"max_commands": 8})
     add_sources_of_5_gb(api.host)
-    api.host.fill_pool("pve/data", 94)
+    api.host.fill_pool("pve/data", 89)
     second_copy = functools.partial(change, api, "clone", 106, new_vm_id=107, storage="local-lvm")
     with api.host.hold("start", 105):
         with api.host.hold("clone", 104):
             first = api.background(change, api, "clone", storage="local-lvm")
             api.host.wait_until_held("clone", 104)
             assert_error(second_copy(), 409, "nothing_done", error=CLAIMED)
-            assert claim_2_gb(api, "a growth", 110).status == 200
-            assert claim_2_gb(api, "a linked clone", 111).status == 200
+            for name, vm_id in ("a growth", 110), ("a linked clone", 111):
+                assert_error(claim_2_gb(api, name, vm_id), 409, "nothing_done", error=CLAIMED)
         api.host.wait_until_held("start", 105)
-        api.host.fill_pool("pve/data", 90)  # this leaves room for one copy and all inode tables
         assert second_copy().status == 200
     assert first.result().status == 200
+
+
+@table("added_gb, status", {"under 1 % of the free space": (5, 200), "over 1 %": (6, 409)})
+def test_a_small_change_subtracts_no_claims(api, added_gb, status):
+    api.host.add_many([104, 106])
+    assert change(api, "resize", disk_size=1200).status == 200  # this claims 20 GB
+    api.host.fill_pool("pve/data", 90)
+    assert change(api, "resize", 106, disk_size=added_gb).status == status
 
 
 def test_a_copy_to_zfs_from_another_storage_type_ignores_claims(api):
@@ -4557,7 +4665,7 @@ def test_a_shared_storage_has_one_ledger_for_all_nodes(cluster, storage, second_
 def test_the_claim_of_an_unfinished_copy_outlives_the_process(start, how, status_afterwards):
     old = start()
     add_sources_of_5_gb(old.host)
-    old.host.fill_pool("other/more", 94)
+    old.host.fill_pool("other/more", 89)
     with old.host.hold("clone", 104):
         assert change(old, "clone", headers=ASYNC).status == 202
         old.host.wait_until_held("clone", 104)

@@ -369,14 +369,16 @@ class Host:
             path = self.directory / f"state/volumes.{node}"
             commands.write_record(path, {**commands.read_record(path), volume: owner})
 
-    def fill_pool(self, pool, data_percent, metadata_percent=1.5, node=None, health="-"):
-        """Set the usage of a thin pool, such as "pve/data". Each pool has 100 GB.
+    def fill_pool(
+        self, pool, data_percent, metadata_percent=1.5, node=None, health="-", size_gb=100
+    ):
+        """Set the usage of a thin pool, such as "pve/data".
 
         `health` is the ninth character of lv_attr, such as M for read-only metadata.
         """
         if health == "F":  # lvs knows no figures of a failed pool
             data_percent = metadata_percent = None
-        self._set_thin(node, pool, 100, data_percent, metadata_percent, f"twi-aotz{health}-")
+        self._set_thin(node, pool, size_gb, data_percent, metadata_percent, f"twi-aotz{health}-")
 
     def fill_volume(self, volume, size_gb, used_gb, node=None):
         """Set the usage of a thin volume, such as "pve/vm-104-disk-0". None makes it inactive."""
