@@ -667,11 +667,11 @@ def clone(
 
     A clone with a conflict stays stopped and loses `onboot`, unless you send `start: true`. A
     static address is a conflict if a node has it, if another container has it (even a stopped one,
-    but not a template), or if any container uses it as a gateway. Unless the source is a template,
-    these are conflicts too: an address that may be set inside the guest, a physical network card,
-    a passed disk without `deny-write=1`, and a raw mount of NFS or of the host (outside /dev, /proc
-    and /sys) without `ro` or `create=file`. Two simultaneous clones with one address may both stay
-    stopped.
+    but not a template), or if any container uses it as a gateway. A passed disk without
+    `deny-write=1` is a conflict. Unless the source is a template, these are conflicts too: an
+    address that may be set inside the guest, a physical network card, and a raw mount of NFS or of
+    the host (outside /dev, /proc and /sys) without `ro` or `create=file`. Two simultaneous clones
+    with one address may both stay stopped.
 
     `ip` and `gateway` change only net0: a static `ip` without `gateway` keeps the source's gateway,
     and the source's static address of the other IP version is removed, with a warning. `full`
@@ -1107,7 +1107,7 @@ def warn_if_source_has_stopped(change: Change) -> None:
 
 
 def warn_of_inherited_settings(change: Change, clone_id: int, ip: str) -> bool:
-    """Return whether one of these settings is a conflict with the source."""
+    """Return whether one of these settings is a conflict."""
     conf, has_conflict = change.ct.conf, False
     if conf.flag("protection"):
         change.warn(f"VM {clone_id} is protected like its source, so it cannot be deleted")
@@ -1117,9 +1117,10 @@ def warn_of_inherited_settings(change: Change, clone_id: int, ip: str) -> bool:
         way_out = f"in that case, make sure that the clone is stopped, and {edit}"
         change.warn(f"VM {clone_id} may have its source's address: {cause}; {way_out}")
         has_conflict = True
-    for path in passed_disks(conf):
-        change.warn(f"VM {clone_id} shares the disk {path} with its source; both can write to it")
-        has_conflict = True
+    disks = passed_disks(conf)
+    for path in disks:
+        other = "any other clone of its template" if conf.is_template else "its source"
+        change.warn(f"VM {clone_id} shares the disk {path} with {other}; both can write to it")
     # pct refuses to clone a bind mount in mp0, mp1, …, but copies one in a raw line.
     for mount in conf.raw_mounts():
         if re.match(r"/(?!(dev|proc|sys)(/|$))|\S+:/", mount.source):  # of the host, or of NFS
@@ -1136,7 +1137,8 @@ def warn_of_inherited_settings(change: Change, clone_id: int, ip: str) -> bool:
         rules = read_pve(f"firewall/{clone_id}.fw", may_wait=False) if ip == "dhcp" else ""
         if re.search(r"(?im)^[ \t]*\[ipset +ipfilter-net0\]", rules):
             change.warn(f"VM {clone_id} has its source's ipfilter-net0, which blocks a new address")
-    return has_conflict and not conf.is_template  # a template never runs
+    # A template never runs, but its clones would write to one disk.
+    return bool(disks) or (has_conflict and not conf.is_template)
 
 
 def passed_disks(conf: Section) -> list[str]:
@@ -1147,7 +1149,7 @@ def passed_disks(conf: Section) -> list[str]:
             options = parse_properties(value, default_key="path")
             if not BOOLEANS.get(options.get("deny-write", "").lower()):
                 paths.append(options.get("path", ""))
-    disk = r"/dev/(sd|x?vd|nvme|mmcblk|md|dm-|zd|d?rbd|disk/|zvol/|mapper/(?!control$))"
+    disk = r"/dev/(sd|x?vd|nvme|mmcblk|md|dm-|loop\d|zd|d?rbd|disk/|zvol/|mapper/(?!control$))"
     return [path for path in paths if re.match(disk, path)]
 
 
@@ -1281,7 +1283,7 @@ def delete_clone(change: Change, vm_id: int) -> None:
         # pct's own message proposes its option --purge, which this API does not have.
         message = f"VM {vm_id} is managed by Proxmox HA; first run: ha-manager remove ct:{vm_id}"
         raise ApiError(409, message, error.details) from None
-    change.set_busy(False)
+    change.free_slot()
     wait_for_guest_list(vm_id, is_listed=False)
 
 
@@ -1321,7 +1323,10 @@ def stop_container(change: Change, vm_id: int) -> None:
 
 @Endpoint("POST", "/power/shutdown", "Shut down VM {vm_id}", needs_quorum=False)
 def shut_down_container(change: Change, vm_id: int, timeout: int = 60) -> None:
-    """Graceful shutdown. It fails after about twice the timeout if the container ignores it."""
+    """Graceful shutdown. It fails after about twice the timeout if the container ignores it.
+
+    Like a reboot, it first waits for a start that is under way.
+    """
     set_power(change, SHUTDOWN, vm_id, timeout=timeout, forceStop=False)
 
 
@@ -1332,11 +1337,13 @@ def reboot_container(change: Change, vm_id: int, timeout: int = 300) -> None:
     It is killed if it still runs after the timeout, which `pct` does not report. So every reboot
     that takes at least `timeout` seconds gets a warning, even if only the start was slow.
 
-    An application container (one with `entrypoint`) is never killed. It gets a graceful shutdown
-    and then a start. If it ignores the shutdown, the request fails after about twice the timeout.
+    An application container is one whose `lxc.init.cmd`, or else `entrypoint`, has another first
+    word than /sbin/init. It is never killed, but gets a graceful shutdown and then a start. If it
+    ignores the shutdown, the request fails after about twice the timeout. If a task locks it in
+    between, the start waits for up to `proxmox.long_change_timeout_seconds`.
     """
-    ct = change.ct
-    is_application = "entrypoint" in ct.conf.values  # its program often misses the signal
+    ct = wait_out_start(change, vm_id)  # otherwise it would miss the signal, and be killed
+    is_application = ct.conf.init_program != DEFAULT_INIT  # such a program often ignores the signal
     harmless = None if is_application else "mounted"  # pct shutdown accepts no lock
     ct.refuse_if_locked(harmless)  # pct reboot would stop it, and then fail to start it
     if ct.runs and (ha := ha_state(vm_id)):
@@ -1346,8 +1353,7 @@ def reboot_container(change: Change, vm_id: int, timeout: int = 300) -> None:
             raise ApiError(409, f"VM {vm_id} is not running")
         change.should_run = True
         shut_down_container(change, vm_id, timeout)
-        change.fetch_now(vm_id).refuse_if_locked()  # HA would fail on a backup's new lock
-        start_container(change, vm_id)
+        start_once_unlocked(change, vm_id)
         return
     started = time.monotonic()
     step = change.pct(REBOOT, timeout=timeout)
@@ -1364,17 +1370,19 @@ def set_power(change: Change, command: Command, vm_id: int, **options: Any) -> N
     """Start or stop a container. If it is in that state already, that is only a warning."""
     runs = command is START
     already = f"VM {vm_id} is already {'running' if runs else 'stopped'}"
-    if change.read(ha_state, vm_id):
+    is_under_ha = change.read(ha_state, vm_id) is not None
+    if not is_under_ha and is_settled(change, vm_id, runs):
+        change.warn(already)
+        return
+    if command is SHUTDOWN:  # a guest misses the signal until its init runs
+        wait_out_start(change, vm_id)
+    if is_under_ha:
         if not settle_through_ha(change, vm_id, runs, options.get("timeout", 0)):
             change.warn(already)
         return
-    if is_settled(change, vm_id, runs):
-        change.warn(already)
-        return
     if runs and (seconds := change.read(seconds_until_firewall_is_loaded, vm_id)):
-        change.set_busy(False)
+        change.free_slot()
         time.sleep(seconds)
-        operations.wait_for_slot(change.operation)
     try:
         step = change.pct(command, vm_id=vm_id, **options)
         wait_until(change, vm_id, runs, step, options.get("timeout", 0))
@@ -1388,6 +1396,20 @@ def set_power(change: Change, command: Command, vm_id: int, **options: Any) -> N
             raise ApiError(500, message, error.details) from None
         else:
             raise
+
+
+def start_once_unlocked(change: Change, vm_id: int) -> None:
+    """A backup that begins during a shutdown waits for it, and then leaves the container down."""
+    seconds = config.proxmox.long_change_timeout_seconds
+    for _ in attempts(seconds, POLL_SECONDS):
+        if not (lock := change.fetch_power_state(vm_id).conf.lock):  # HA would fail on a lock
+            try:
+                return set_power(change, START, vm_id)
+            except ApiError:
+                if not (lock := change.fetch_now(vm_id).conf.lock):  # or a task was quicker
+                    raise
+        change.free_slot()
+    raise ApiError(409, f"VM {vm_id} is still locked ({lock}) after {seconds} s")
 
 
 RESTARTING_LOCKS = ("backup", "migrate", "rollback")  # their tasks stop and start a container
@@ -1408,7 +1430,7 @@ def is_settled(change: Change, vm_id: int, runs: bool) -> bool:
         may_come_back = may_come_back or change.read(may_have_just_run, ct)
         if not may_come_back:
             break
-        change.set_busy(False)
+        change.free_slot()
     return True
 
 
@@ -1427,7 +1449,7 @@ def wait_out_start(change: Change, vm_id: int) -> Container:
         ct = change.fetch_power_state(vm_id)
         if not change.read(fetch_is_starting, ct):
             return ct
-        change.set_busy(False)
+        change.free_slot()
     raise ApiError(409, f"A start of VM {vm_id} is still under way after {seconds} s")
 
 
@@ -1478,7 +1500,7 @@ def settle_through_ha(
             else:
                 change.run(HA_MANAGER, vm_id, ["crm-command", "stop", f"ct:{vm_id}", str(timeout)])
             is_requested = True
-        change.set_busy(False)
+        change.free_slot()
     state = f"state {ha.state}" if ha else "not managed"
     raise ApiError(500, f"Proxmox HA has not {goal} VM {vm_id} in time ({state})")
 
@@ -1601,7 +1623,7 @@ class Change:
         self.before = before  # the container and, for a clone, the new one
         self.ct = before[self.vm_id]
         self.nodes = {ct.vm_id: ct.node for ct in before.values()}  # where each was last seen
-        self.set_busy = partial(operations.set_busy, operation)  # False while it only waits
+        self.free_slot = partial(operations.free_slot, operation)  # while it only waits
         self.steps: list[Step] = []  # the commands that were started and not undone
         self.warnings: list[str] = []
         self.repairs: list[str] = []  # commands that are left for an administrator
@@ -1647,7 +1669,7 @@ class Change:
         """
         if self.has_begun:  # during an outage, the command would fail
             self.read(lambda: require_writable_cluster(self.locate(vm_id)))
-        self.set_busy(True)
+        operations.take_slot(self.operation)
         try:
             step = run_on(self.nodes[vm_id], command, arguments)
         except ResultUnknown:
@@ -1885,7 +1907,7 @@ class Operation:
     is_async: bool = False  # it begins even if no client waits for it
     waiters: set[Callable[[], bool]] = field(default_factory=set)  # is the client disconnected?
     busy_since: float | None = None  # its last command began then; None while it only waits
-    slot_request: threading.Event | None = None  # once it has asked for a second command slot
+    slot_request: threading.Event | None = None  # once it has asked for a command slot again
     has_freed_source: bool = False  # a clone no longer needs its vm_id
     macs: set[str] | None = None  # of its container on arrival, if that existed
     creators: list[Operation] = field(default_factory=list)  # pending clones with its vm_id
@@ -2047,8 +2069,9 @@ def commands_in_the_way(operation: Operation, busy: list[Operation], limit: int)
     """Return those of the busy operations whose commands leave no room for this one."""
     slow_before = time.monotonic() - SLOW_SECONDS
     recent = [each for each in busy if (each.busy_since or 0) > slow_before]
-    if operation.route.is_heavy and not operation.slot_request:  # a second slot is for a start
-        heavy = [each for each in busy if each.route.is_heavy and not each.slot_request]
+    if operation.route.is_heavy:
+        # A change that has begun, such as a clone before its start, does not wait for a long copy.
+        heavy = [each for each in (recent if operation.began else busy) if each.route.is_heavy]
         if len(heavy) >= max(1, limit * 3 // 4):  # the rest is for power and scaling
             return heavy
     elif len(busy) - len(recent) >= limit and operation.arrived < slow_before:
@@ -2207,18 +2230,19 @@ class OperationQueue:
             self.end(operation, result)
             self.schedule()
 
-    def set_busy(self, operation: Operation, is_busy: bool) -> None:
+    def free_slot(self, operation: Operation) -> None:
         with self.lock:
-            was_busy = operation.busy_since is not None
-            operation.busy_since = time.monotonic() if is_busy else None
-            if was_busy and not is_busy:
+            if operation.busy_since is not None:
+                operation.busy_since = None
                 self.schedule()
 
-    def wait_for_slot(self, operation: Operation) -> None:
-        """Wait until an operation that has given up its command slot may run a light command."""
-        operation.slot_request = threading.Event()
-        self.schedule()
-        operation.slot_request.wait()
+    def take_slot(self, operation: Operation) -> None:
+        """Note that a command begins. An operation that has freed its slot first waits for one."""
+        if operation.busy_since is None:
+            operation.slot_request = threading.Event()
+            self.schedule()
+            operation.slot_request.wait()
+        operation.busy_since = time.monotonic()
 
     def reserve_id(self, operation: Operation, candidates: Iterable[int], where: str) -> None:
         """Give a clone the first id that no other operation is using."""
@@ -3727,6 +3751,12 @@ class Section(NamedTuple):
         text = self.values.get("template", "0").lower()
         return BOOLEANS[text] if text in BOOLEANS else leading_number(text) == 1
 
+    @property
+    def init_program(self) -> str:
+        """Proxmox writes entrypoint as lxc.init.cmd, and the raw lines after it (PVE::LXC)."""
+        command = dict(self.raw_lines).get("lxc.init.cmd") or self.values.get("entrypoint", "")
+        return (command.split() or [DEFAULT_INIT])[0]
+
     def size(self, disk: str) -> int | None:
         return self.disks[disk].size if disk in self.disks else None
 
@@ -3750,6 +3780,7 @@ class Section(NamedTuple):
 SECTION_HEADER = re.compile(r"(?m)^\[([\w:-]+)\][^\S\n]*$")
 RAW_LINE = re.compile(r"(lxc\.[a-z0-9_.-]+)(?::|\s*=)(.*)")
 RAW_CPU_QUOTA = "lxc.cgroup2.cpu.max"
+DEFAULT_INIT = "/sbin/init"
 SETTING_LINE = re.compile(r"([a-z][a-z_]*[0-9]*):\s*(\S.*)")
 
 
@@ -5865,11 +5896,11 @@ API key has its own idempotency keys, which last as long as their changes are in
 Each resource pool has its own history, so its clients cannot push out others' idempotency keys.
 An idempotency key is lost if its record is unreadable.
 
-Clones, snapshots, rollbacks and deletions share three quarters of `proxmox.max_commands`. If that
-many hang, the next such change gets 503. Hanging commands delay a start, stop or scaling request by
-up to 30 s. If very many hang, that request can get 503. At most six SSH logins to one node are
-under way at once, and at most four reads of its status. A request that waits longer than
-`proxmox.read_timeout_seconds` for its first login gets 503.
+Clones with their starts, snapshots, rollbacks and deletions share three quarters of
+`proxmox.max_commands`. If that many hang, the next such change gets 503. Hanging commands delay a
+start, stop or scaling request by up to 30 s. If very many hang, that request can get 503. At most
+six SSH logins to one node are under way at once, and at most four reads of its status. A request
+that waits longer than `proxmox.read_timeout_seconds` for its first login gets 503.
 
 While a change is queued, somebody may replace its container by another with the same id. The daemon
 notices that by the MAC addresses, and refuses the change. It cannot tell two containers apart if

@@ -754,9 +754,81 @@ def test_a_reboot_fails_rather_than_kill_an_application_container(api):
 
 def test_a_reboot_that_leaves_an_application_container_stopped_says_so(api):
     api.host.add(104, **APPLICATION)
-    api.host.inject("start", 104, stderr="CT is locked (backup)\n", lock="backup")
+    api.host.inject("start", 104, stderr="startup for container '104' failed\n")
     details = Mentions("VM 104 is stopped", "run on node 'proxmox': pct start 104")
-    assert_error(change(api, "reboot"), 409, "incomplete", details=details)
+    assert_error(change(api, "reboot"), 500, "incomplete", details=details)
+
+
+@table(
+    "entrypoint, raw_values, command",
+    {
+        "an entrypoint": ("/start.sh", [], "shutdown"),
+        "a raw line": (None, ["/start.sh"], "shutdown"),
+        "a longer name": ("/sbin/init.sh", [], "shutdown"),
+        "init as an argument": ("/start.sh /sbin/init", [], "shutdown"),
+        "init": ("/sbin/init", [], "reboot"),
+        "init with an argument": (None, ["/sbin/init --log-level=debug"], "reboot"),
+        "a raw line overrides init": ("/sbin/init", ["/start.sh"], "shutdown"),
+        "the last raw line counts": ("/start.sh", ["/start.sh", "/sbin/init"], "reboot"),
+    },
+)
+def test_an_application_container_is_one_whose_first_program_is_not_init(
+    api, entrypoint, raw_values, command
+):
+    lines = [f"lxc.init.cmd: {value}" for value in raw_values]
+    api.host.add(104, running=True, entrypoint=entrypoint, lines=lines)
+    assert_success(change(api, "reboot"), "Rebooted VM 104")
+    assert api.host.changes()[0].startswith(f"pct {command} 104")
+
+
+def remove_lock(host, vm_id=104):
+    path = host.config_path(vm_id)
+    write_file(path, re.sub(r"(?m)^lock: .*\n", "", path.read_text()))
+
+
+def test_a_reboot_starts_an_application_container_once_a_new_lock_is_gone(start):
+    api = start(**ONE_COMMAND)
+    api.host.add(104, **APPLICATION)
+    api.host.inject("shutdown", 104, exit_status=0, works=True, lock="backup")
+    request = api.background(change, api, "reboot")
+    wait_until_it_only_waits(api)
+    remove_lock(api.host)
+    assert_success(request.result(), "Rebooted VM 104", {"warnings": [Mentions("backup")]})
+    assert api.host.changes()[1:] == ["pct set 106 --cores 1", "pct start 104"]
+
+
+def test_a_reboot_repeats_a_start_that_a_new_lock_has_prevented(start):
+    api = start(**ONE_COMMAND)
+    api.host.add(104, **APPLICATION)
+    api.host.inject("start", 104, stderr="CT is locked (backup)\n", lock="backup")
+    request = api.background(change, api, "reboot")
+    wait_until(lambda: "lock" in api.host.config(104))
+    wait_until_it_only_waits(api)
+    api.host.clear_fault("start", 104)
+    remove_lock(api.host)
+    assert_success(request.result(), "Rebooted VM 104")
+    assert (api.host.changes().count("pct start 104"), api.host.is_running(104)) == (2, True)
+
+
+def test_a_reboot_follows_an_application_container_that_migrates_while_it_is_down(start):
+    api = start(nodes=NODES, **ONE_COMMAND)
+    api.host.add(104, **APPLICATION)
+    api.host.inject("shutdown", 104, exit_status=0, works=True, lock="migrate")
+    request = api.background(change, api, "reboot")
+    wait_until_it_only_waits(api)
+    api.host.migrate(104, "pve2")
+    assert (request.result().status, api.host.changes("pve2")) == (200, ["pct start 104"])
+
+
+def test_a_reboot_does_not_wait_for_a_lock_for_ever(start):
+    api = start(proxmox={"long_change_timeout_seconds": 1})
+    api.host.add(104, **APPLICATION)
+    api.host.inject("shutdown", 104, exit_status=0, works=True, lock="backup")
+    assert change(api, "reboot", headers=ASYNC).status == 202
+    (row,) = wait_for_states(api, ["failed"])
+    assert (row["status"], row["outcome"]) == (409, "incomplete")
+    assert row["error"] == Mentions("locked (backup) after 1 s")
+    assert row["details"] == Mentions("pct start 104")
 
 
 def test_a_reboot_does_not_ask_ha_to_start_a_locked_application_container(api):
@@ -765,9 +837,12 @@ def test_a_reboot_does_not_ask_ha_to_start_a_locked_application_container(api):
         request = api.background(change, api, "reboot")
         api.host.wait_until_held("ha", 104)
         api.host.append_to_config(104, "lock: backup")
-    error, details = Mentions("locked (backup)"), Mentions("pct start 104")
-    assert_error(request.result(), 409, "unknown", error=error, details=details)
+    wait_until(lambda: not api.host.is_running(104))
+    time.sleep(0.5)  # a request to HA would come meanwhile
     assert api.host.changes() == ["ha-manager crm-command stop ct:104 300"]
+    remove_lock(api.host)
+    assert_success(request.result(), "Rebooted VM 104")
+    assert api.host.is_running(104)
 
 
 def test_a_command_inherits_only_the_path(start):
@@ -936,6 +1011,79 @@ def test_a_start_waits_for_another_that_is_still_mounting_the_disks(start, works
     api.host.set_running(104, works)
     assert_success(request.result(), "Started VM 104", data)
     assert api.host.changes()[1:] == commands
+
+
+@table(
+    "kind, container, command",
+    {
+        "a shutdown": ("shutdown", {}, "pct shutdown 104"),
+        "a shutdown under HA": ("shutdown", {"ha": "started"}, "ha-manager crm-command stop"),
+        "a reboot": ("reboot", {}, "pct reboot 104"),
+        "an application's reboot": ("reboot", {"entrypoint": "/a"}, "pct shutdown 104"),
+    },
+)
+def test_the_signal_to_shut_down_waits_for_a_start_that_is_under_way(
+    start, kind, container, command
+):
+    api = start(**ONE_COMMAND)
+    api.host.add(104, **container)
+    set_command_socket(api.host.directory, 104, True)
+    request = api.background(change, api, kind)
+    wait_until_it_only_waits(api)
+    assert api.host.changes() == ["pct set 106 --cores 1"]
+    api.host.set_running(104, True)
+    assert_success(request.result(), TEXT)
+    assert api.host.changes()[1].startswith(command)
+
+
+def test_a_shutdown_waits_for_the_start_of_a_container_that_comes_back(start):
+    api = start(**PATIENT)
+    api.host.add(104)
+    request = api.background(change, api, "shutdown")
+    wait_until_it_only_waits(api)
+    set_command_socket(api.host.directory, 104, True)
+    time.sleep(0.5)  # a shutdown would come meanwhile
+    assert api.host.changes() == ["pct set 106 --cores 1"]
+    api.host.set_running(104, True)
+    assert_success(request.result(), "Shut down VM 104")
+
+
+@table(
+    "kind, is_starting, runs_afterwards",
+    {
+        "a stop, after a container has come back": ("stop", False, True),
+        "a shutdown, after a start": ("shutdown", True, True),
+        "a start, after another has failed": ("start", True, False),
+    },
+)
+def test_after_a_wait_a_power_request_takes_a_slot_again(start, kind, is_starting, runs_afterwards):
+    api = start(**PATIENT)
+    api.host.add_many([104, 106])
+    set_command_socket(api.host.directory, 104, is_starting)
+    assert change(api, kind, headers=ASYNC).status == 202
+    with api.host.hold("set", 106):
+        assert change(api, "set", 106, headers=ASYNC).status == 202
+        api.host.wait_until_held("set", 106)
+        api.host.set_running(104, runs_afterwards)
+        time.sleep(0.5)  # the wait ends meanwhile
+        assert api.host.changes() == ["pct set 106 --cores 1"]
+    wait_for_states(api, ["done"])
+    assert api.host.changes()[1].startswith(f"pct {kind} 104")
+
+
+def test_after_its_wait_for_ha_a_rollback_takes_a_slot_again(start):
+    api = start(**ONE_COMMAND)
+    api.host.add(104, **RUNNING_UNDER_HA, snapshots=["old"])
+    api.host.add(106)
+    with api.host.hold("set", 106):
+        with api.host.hold("ha", 104):
+            assert change(api, "rollback", headers=ASYNC).status == 202
+            assert change(api, "set", 106, headers=ASYNC).status == 202
+            api.host.wait_until_held("set", 106)
+        wait_until(lambda: not api.host.is_running(104))
+        time.sleep(0.5)  # the wait ends meanwhile
+        assert api.host.changes()[1:] == ["pct set 106 --cores 1"]
+    wait_for_states(api, ["done"])
 
 
 def test_the_zombie_of_a_failed_start_is_no_running_container(start):
@@ -2681,7 +2829,17 @@ def test_a_raw_mounts_warning_says_whether_both_can_write(api, entry, access):
 )
 @pytest.mark.parametrize(
     "name",
-    ["sdb1", "vda", "nvme0n1", "md0", "dm-3", "disk/by-id/ata-1", "mapper/vg-a", "zvol/tank/a"],
+    [
+        "sdb1",
+        "vda",
+        "nvme0n1",
+        "md0",
+        "dm-3",
+        "disk/by-id/ata-1",
+        "mapper/vg-a",
+        "zvol/tank/a",
+        "loop12",
+    ],
 )
 def test_a_passed_disk_is_a_conflict(api, line, name):
     api.host.add(104)
@@ -2690,11 +2848,18 @@ def test_a_passed_disk_is_a_conflict(api, line, name):
     assert_success(change(api, "clone"), CLONED, held_back(warning))
 
 
+def test_a_templates_passed_disk_is_a_conflict(api):
+    api.host.add(104, template=1, dev0="/dev/sdb")
+    warning = Mentions(105, "/dev/sdb", "other clone")
+    assert_success(change(api, "clone"), CLONED, held_back(warning))
+
+
 @table(
     "line",
     {
         "it denies writes": "dev0: /dev/sdb,deny-write=1",
         "the device mapper's control": "dev0: /dev/mapper/control",
+        "the control of loop devices": "dev0: /dev/loop-control",
         "a graphics card": "dev0: /dev/dri/renderD128,gid=104",
         "a raw mount": "lxc.mount.entry: /dev/mapper/control a none bind,create=file",
     },
@@ -3130,9 +3295,30 @@ def test_after_the_firewall_a_start_takes_the_next_free_slot(start):
     assert api.host.changes()[2:] == ["pct start 104", "pct set 107 --cores 1"]
 
 
-def test_after_the_firewall_a_clones_start_is_a_light_command(start):
+def test_after_the_firewall_the_starts_of_clones_leave_a_slot_for_a_stop(start):
     """Of two slots, heavy commands may have only one."""
     constants = {"FIREWALL_SECONDS": 1, "SLOW_SECONDS": 600}
+    api = start(constants=constants, proxmox={"max_commands": 2})
+    api.host.add(104, template=1)
+    api.host.add(107, running=True)
+    add_firewall(api.host, 104)
+
+    def starts():
+        return [line for line in api.host.changes() if line.startswith("pct start")]
+
+    with api.host.hold("start", 105), api.host.hold("start", 106):
+        for vm_id in 105, 106:
+            assert change(api, "clone", new_vm_id=vm_id, headers=ASYNC).status == 202
+        wait_until(starts)
+        time.sleep(2)  # the other wait for the firewall ends meanwhile
+        assert len(starts()) == 1
+        assert_success(change(api, "stop", 107), "Stopped VM 107")
+    wait_for_states(api, ["done", "done"])
+
+
+def test_a_clones_start_does_not_wait_for_a_slow_heavy_command(start):
+    """Of two slots, heavy commands may have only one."""
+    constants = {"FIREWALL_SECONDS": 1, "SLOW_SECONDS": 2}
     api = start(constants=constants, proxmox={"max_commands": 2})
     api.host.add_many([104, 106])
     add_firewall(api.host, 104)
