@@ -231,7 +231,7 @@ connect to the certificate's name instead, without -k and --pinnedpubkey."
     echo "On another machine, with the same KEY (the pin trusts only this node's certificate):
   curl -sSk --pinnedpubkey 'sha256//$pin' -H \"X-API-Key: \$KEY\" '$url/routes'"
     ;;
-*) echo "The port is open to the network without TLS: anyone who sees the key can destroy containers.
+*) echo "The port is open to the network without TLS: anyone who sees the key can destroy data.
 On $HOST, set tls_certificate and tls_key, or host: \"127.0.0.1\", in $SETTINGS.
 Then run: $RESTART" ;;
 esac

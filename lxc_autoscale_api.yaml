@@ -27,7 +27,7 @@ server:
   max_connections: 256
 
 authentication:
-  # Whether clients need an API key. If false, anyone who reaches the port can destroy containers.
+  # Whether clients need an API key. If false, anyone who reaches the port can destroy data.
   enabled: true
   # The API key, at least 16 characters. Generate one with: openssl rand -hex 32
   # To keep it out of this file, remove api_key and api_keys, run systemctl edit lxc_autoscale_api,
