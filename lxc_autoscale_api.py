@@ -86,7 +86,7 @@ from typing import (
 )
 from urllib.parse import parse_qsl, unquote
 
-VERSION = "2.1.0"
+VERSION = "3.0.0"
 CONFIG_PATH = "/etc/lxc_autoscale_ml/lxc_autoscale_api.yaml"
 SAMPLE_KEY = "your-secret-api-key"
 
@@ -6578,7 +6578,7 @@ def find_warnings(path: str, document: Document, new: Config) -> Iterator[str]:
                 yield f"{path}:{document.lines[name]}: {warning}; write that if it is intended"
     if not new.authentication.enabled:
         place = f"{path}:{document.lines['authentication.enabled']}"
-        danger = "anyone who reaches the port can destroy containers"
+        danger = "anyone who reaches the port can destroy data"
         yield f"{place}: with this setting, authentication is off: {danger}"
     for proxy in map(ipaddress.ip_interface, filter(None, new.server.trusted_proxies)):
         if int(proxy) & int(proxy.hostmask):  # host bits, as in the output of `ip address`
