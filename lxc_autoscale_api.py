@@ -1337,12 +1337,14 @@ def reboot_container(change: Change, vm_id: int, timeout: int = 300) -> None:
     It is killed if it still runs after the timeout, which `pct` does not report. So every reboot
     that takes at least `timeout` seconds gets a warning, even if only the start was slow.
 
-    An application container is one whose `lxc.init.cmd`, or else `entrypoint`, has another first
-    word than /sbin/init. It is never killed, but gets a graceful shutdown and then a start. If it
+    An application container is one whose `lxc.init.cmd`, or else `entrypoint`, does not begin with
+    the word /sbin/init. It is never killed, but gets a graceful shutdown and then a start. If it
     ignores the shutdown, the request fails after about twice the timeout. If a task locks it in
     between, the start waits for up to `proxmox.long_change_timeout_seconds`.
     """
-    ct = wait_out_start(change, vm_id)  # otherwise it would miss the signal, and be killed
+    wait_out_start(change, vm_id)  # otherwise it would miss the signal, and be killed
+    change.take_slot()
+    ct = change.fetch_power_state(vm_id)
     is_application = ct.conf.init_program != DEFAULT_INIT  # such a program often ignores the signal
     harmless = None if is_application else "mounted"  # pct shutdown accepts no lock
     ct.refuse_if_locked(harmless)  # pct reboot would stop it, and then fail to start it
@@ -1376,6 +1378,7 @@ def set_power(change: Change, command: Command, vm_id: int, **options: Any) -> N
         return
     if command is SHUTDOWN:  # a guest misses the signal until its init runs
         wait_out_start(change, vm_id)
+        change.take_slot()
     if is_under_ha:
         if not settle_through_ha(change, vm_id, runs, options.get("timeout", 0)):
             change.warn(already)
@@ -1402,8 +1405,10 @@ def start_once_unlocked(change: Change, vm_id: int) -> None:
     """A backup that begins during a shutdown waits for it, and then leaves the container down."""
     seconds = config.proxmox.long_change_timeout_seconds
     for _ in attempts(seconds, POLL_SECONDS):
-        if not (lock := change.fetch_power_state(vm_id).conf.lock):  # HA would fail on a lock
+        if not (lock := change.fetch_power_state(vm_id).conf.lock):
+            change.take_slot()
             try:
+                change.fetch_now(vm_id).refuse_if_locked()  # HA would fail on a lock
                 return set_power(change, START, vm_id)
             except ApiError:
                 if not (lock := change.fetch_now(vm_id).conf.lock):  # or a task was quicker
@@ -1565,6 +1570,7 @@ def roll_back_under_ha(change: Change, ha: HAState, snapshot_name: str) -> None:
 def start_again_under_ha(change: Change, vm_id: int) -> None:
     if change.has_begun:
         change.repairs.append(f"ha-manager set ct:{vm_id} --state started")
+        change.take_slot()
         now = change.read(ha_state, vm_id)
         # HA must not start a container that is locked or may still be rolling back. If it has
         # given up already, it gets no request, and the error says how to clear that state.
@@ -1624,6 +1630,8 @@ class Change:
         self.ct = before[self.vm_id]
         self.nodes = {ct.vm_id: ct.node for ct in before.values()}  # where each was last seen
         self.free_slot = partial(operations.free_slot, operation)  # while it only waits
+        # `run` calls this. Call it earlier, too, if the wait for a slot could outdate a check.
+        self.take_slot = partial(operations.take_slot, operation)
         self.steps: list[Step] = []  # the commands that were started and not undone
         self.warnings: list[str] = []
         self.repairs: list[str] = []  # commands that are left for an administrator
@@ -1667,9 +1675,9 @@ class Change:
 
         For a command whose exit status proves nothing, `verify` returns the error, or None.
         """
+        self.take_slot()
         if self.has_begun:  # during an outage, the command would fail
             self.read(lambda: require_writable_cluster(self.locate(vm_id)))
-        operations.take_slot(self.operation)
         try:
             step = run_on(self.nodes[vm_id], command, arguments)
         except ResultUnknown:

@@ -1058,17 +1058,73 @@ def test_a_shutdown_waits_for_the_start_of_a_container_that_comes_back(start):
 )
 def test_after_a_wait_a_power_request_takes_a_slot_again(start, kind, is_starting, runs_afterwards):
     api = start(**PATIENT)
-    api.host.add_many([104, 106])
+    api.host.add(104)
     set_command_socket(api.host.directory, 104, is_starting)
     assert change(api, kind, headers=ASYNC).status == 202
-    with api.host.hold("set", 106):
-        assert change(api, "set", 106, headers=ASYNC).status == 202
-        api.host.wait_until_held("set", 106)
+    with slot_taken_by_106(api):
         api.host.set_running(104, runs_afterwards)
         time.sleep(0.5)  # the wait ends meanwhile
         assert api.host.changes() == ["pct set 106 --cores 1"]
     wait_for_states(api, ["done"])
     assert api.host.changes()[1].startswith(f"pct {kind} 104")
+
+
+@contextlib.contextmanager
+def slot_taken_by_106(api):
+    """With `ONE_COMMAND`, take the slot as soon as the change of 104 only waits."""
+    api.host.add(106)
+    with api.host.hold("set", 106):
+        assert change(api, "set", 106, headers=ASYNC).status == 202
+        api.host.wait_until_held("set", 106)
+        yield
+
+
+@table("kind, ha", {"a reboot": ("reboot", None), "a shutdown under HA": ("shutdown", "started")})
+def test_a_lock_is_checked_after_the_wait_for_a_slot(start, kind, ha):
+    api = start(**ONE_COMMAND)
+    api.host.add(104, ha=ha)
+    set_command_socket(api.host.directory, 104, True)
+    assert change(api, kind, headers=ASYNC).status == 202
+    with slot_taken_by_106(api):
+        api.host.set_running(104, True)
+        time.sleep(0.5)  # the wait for the start ends meanwhile
+        api.host.append_to_config(104, "lock: backup")
+    (row,) = wait_for_states(api, ["failed"])
+    assert (row["status"], row["outcome"]) == (409, "nothing_done")
+    assert api.host.changes() == ["pct set 106 --cores 1"]
+
+
+def test_a_reboot_under_ha_notices_a_lock_that_came_during_its_wait_for_a_slot(start):
+    api = start(**ONE_COMMAND)
+    api.host.add(104, **APPLICATION, ha="started")
+    with contextlib.ExitStack() as stack:
+        with api.host.hold("ha", 104):
+            assert change(api, "reboot", headers=ASYNC).status == 202
+            stack.enter_context(slot_taken_by_106(api))
+        wait_until(lambda: not api.host.is_running(104))
+        time.sleep(0.5)  # the wait for HA ends meanwhile
+        api.host.append_to_config(104, "lock: backup")
+    wait_for_states(api, ["done"], 106)
+    assert change(api, "set", 106).status == 200  # the reboot has had the slot before this
+    assert api.host.changes()[1:] == ["pct set 106 --cores 1"] * 2
+    remove_lock(api.host)
+    wait_for_states(api, ["done"])
+
+
+def test_a_clones_start_follows_a_migration_during_its_wait_for_a_slot(start):
+    constants = {"FIREWALL_SECONDS": 1, "SLOW_SECONDS": 600}
+    api = start(nodes=NODES, constants=constants, proxmox={"max_commands": 1})
+    api.host.add_many([104, 106])
+    add_firewall(api.host, 105, age=-3600)
+    with api.host.hold("set", 106):
+        with api.host.hold("clone", 104):
+            assert change(api, "clone", headers=ASYNC).status == 202
+            assert change(api, "set", 106, headers=ASYNC).status == 202
+        api.host.wait_until_held("set", 106)
+        time.sleep(2)  # the wait for the firewall ends meanwhile
+        api.host.migrate(105, "pve2")
+    wait_for_states(api, ["done"])
+    assert api.host.changes("pve2") == ["pct start 105"]
 
 
 def test_after_its_wait_for_ha_a_rollback_takes_a_slot_again(start):
@@ -3299,21 +3355,23 @@ def test_after_the_firewall_the_starts_of_clones_leave_a_slot_for_a_stop(start):
     """Of two slots, heavy commands may have only one."""
     constants = {"FIREWALL_SECONDS": 1, "SLOW_SECONDS": 600}
     api = start(constants=constants, proxmox={"max_commands": 2})
-    api.host.add(104, template=1)
-    api.host.add(107, running=True)
-    add_firewall(api.host, 104)
+    api.host.add_many([103, 104, 107])
+    api.host.set_running(107, True)
 
     def starts():
         return [line for line in api.host.changes() if line.startswith("pct start")]
 
     with api.host.hold("start", 105), api.host.hold("start", 106):
-        for vm_id in 105, 106:
-            assert change(api, "clone", new_vm_id=vm_id, headers=ASYNC).status == 202
-        wait_until(starts)
+        with api.host.hold("clone", 104):
+            for source, clone in (104, 105), (103, 106):
+                add_firewall(api.host, clone, age=-3600)  # so that its start always waits
+                assert change(api, "clone", source, new_vm_id=clone, headers=ASYNC).status == 202
+        wait_until(lambda: api.host.exists(106) and starts())
         time.sleep(2)  # the other wait for the firewall ends meanwhile
         assert len(starts()) == 1
         assert_success(change(api, "stop", 107), "Stopped VM 107")
-    wait_for_states(api, ["done", "done"])
+    wait_for_states(api, ["done"], 105)
+    wait_for_states(api, ["done"], 106)
 
 
 def test_a_clones_start_does_not_wait_for_a_slow_heavy_command(start):
@@ -3321,11 +3379,12 @@ def test_a_clones_start_does_not_wait_for_a_slow_heavy_command(start):
     constants = {"FIREWALL_SECONDS": 1, "SLOW_SECONDS": 2}
     api = start(constants=constants, proxmox={"max_commands": 2})
     api.host.add_many([104, 106])
-    add_firewall(api.host, 104)
+    add_firewall(api.host, 105, age=-3600)
     with api.host.hold("snapshot", 106):
         with api.host.hold("clone", 104):
             assert change(api, "clone", headers=ASYNC).status == 202
             assert change(api, "snapshot", 106, headers=ASYNC).status == 202
+        api.host.wait_until_held("snapshot", 106)
         wait_for_states(api, ["done"])
 
 

@@ -282,11 +282,11 @@ class Host:
 
     def migrate(self, vm_id, node):
         """End a migration: move the configuration to another node, and remove its lock."""
-        sections = self._sections(vm_id)
-        sections[""].pop("lock", None)
-        write_file(self.config_path(vm_id), commands.format_config(sections))
         self.config_path(vm_id).rename(self.config_path(vm_id, node))
         commands.write_vmlist(self.directory)
+        sections = self._sections(vm_id)
+        if sections[""].pop("lock", None):
+            write_file(self.config_path(vm_id), commands.format_config(sections))
 
     def append_to_config(self, vm_id, *lines):
         path = self.config_path(vm_id)
