@@ -1570,7 +1570,6 @@ def roll_back_under_ha(change: Change, ha: HAState, snapshot_name: str) -> None:
 def start_again_under_ha(change: Change, vm_id: int) -> None:
     if change.has_begun:
         change.repairs.append(f"ha-manager set ct:{vm_id} --state started")
-        change.take_slot()
         now = change.read(ha_state, vm_id)
         # HA must not start a container that is locked or may still be rolling back. If it has
         # given up already, it gets no request, and the error says how to clear that state.

@@ -4793,6 +4793,13 @@ def test_a_refusal_does_not_blame_recent_changes_if_waiting_cannot_help(api):
     assert (response.status, "recent" in response.body["error"]) == (409, False)
 
 
+def test_a_copy_that_would_just_fill_its_storage_does_not_blame_recent_changes(api):
+    add_clone_source(api.host, "proxmox")
+    api.host.set_available("btrfs", 5 * GIB)
+    response = change(api, "clone", storage="btrfs")
+    assert (response.status, "recent" in response.body["error"]) == (409, False)
+
+
 def test_of_simultaneous_changes_only_those_pass_that_fit_together(start):
     api = start(proxmox={"max_commands": 20})
     api.host.add_many(range(110, 122))
