@@ -143,7 +143,7 @@ MIB = 1 << 20
 GIB = 1 << 30
 PERCENT = 0.01
 EXT4_OVERHEAD = 2 * PERCENT  # of a disk's size, for its journal and inode tables
-TABLES_TAKE_ROOM = ("lvmthin", "nfs")  # the types of storage on which that is worth a check
+TABLES_TAKE_ROOM = ("lvmthin", "nfs")  # the types of storage that ext4's inode tables can fill
 T = TypeVar("T")
 Function = TypeVar("Function", bound=Callable[..., Any])
 JSON = dict[str, Any]  # a JSON object
@@ -526,10 +526,12 @@ def create_snapshot(change: Change, vm_id: int, snapshot_name: str, description:
     """
     # A snapshot is never refused for room, because a nightly job prunes only after a new one.
     change.pct(SNAPSHOT, snapshot_name, description=description or None)
-    names = {disk.storage for disk in change.ct.conf.disks.values()}
+    own_storages = {disk.storage for disk in change.ct.conf.disks.values()}
     with suppress(ApiError):  # the snapshot has succeeded, even if no report can be read
         for storage in storages().values():
-            space = reported_space(change.node, storage) if storage.name in names else Space()
+            if storage.name not in own_storages:
+                continue
+            space = reported_space(change.node, storage)
             if space.free is not None and space.free < 2 * space.reserve:
                 left = f"Storage '{storage.name}' has only {in_unit(space.free, GIB)} GB left"
                 change.warn(f"{left}; make room, because its guests lose writes once it is full")
@@ -903,7 +905,7 @@ def claim_room(change: Change, storage: Storage, space: Space, need: Claim, advi
     operations.drop_lapsed_claims()
     with operations.lock:
         claims = [each.claims[place] for each in operations.claimants if place in each.claims]
-        claimed = 0 if is_small else sum(map(sum, claims))
+        claimed = 0 if is_small else sum(claim.data + claim.tables for claim in claims)
         if claimed <= spare and need.data < free:  # a copy must not leave its storage full
             if storage.kind != "lvm":  # thick LVM reserves the space itself
                 operations.add_claim(change.operation, place, need)
@@ -943,11 +945,11 @@ def claim_room_for_clone(change: Change, target_name: str | None, is_copy: bool)
 def claim_room_for_disks(
     change: Change, sources: dict[str, Storage], target: Storage, is_copy: bool
 ) -> None:
-    ct, data, tables, advice = change.ct, 0.0, 0.0, ""
+    ct, advice = change.ct, ""
+    data = tables = 0.0
+    overhead_share = EXT4_OVERHEAD if target.kind in TABLES_TAKE_ROOM else 0
     for disk, source in sources.items():
-        overhead = (
-            (ct.conf.size(disk) or 0) * EXT4_OVERHEAD if target.kind in TABLES_TAKE_ROOM else 0
-        )
+        overhead = (ct.conf.size(disk) or 0) * overhead_share
         size = fetch_data_size(ct, disk, source, target, overhead) if is_copy else 0
         if size is None:
             size, reason = assume_data_size(ct, disk, source)
@@ -1402,7 +1404,7 @@ def set_power(change: Change, command: Command, vm_id: int, **options: Any) -> N
 
 
 def start_once_unlocked(change: Change, vm_id: int) -> None:
-    """A backup that begins during a shutdown waits for it, and then leaves the container down."""
+    """Wait for a lock to go, and start a container. A backup would not start it afterwards."""
     seconds = config.proxmox.long_change_timeout_seconds
     for _ in attempts(seconds, POLL_SECONDS):
         if not (lock := change.fetch_power_state(vm_id).conf.lock):
@@ -1411,7 +1413,8 @@ def start_once_unlocked(change: Change, vm_id: int) -> None:
                 change.fetch_now(vm_id).refuse_if_locked()  # HA would fail on a lock
                 return set_power(change, START, vm_id)
             except ApiError:
-                if not (lock := change.fetch_now(vm_id).conf.lock):  # or a task was quicker
+                lock = change.fetch_now(vm_id).conf.lock
+                if not lock:  # the start has failed for another reason than a new lock
                     raise
         change.free_slot()
     raise ApiError(409, f"VM {vm_id} is still locked ({lock}) after {seconds} s")
