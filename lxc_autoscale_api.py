@@ -662,14 +662,17 @@ def clone(
     full: bool | None = None,
     pool: str | None = None,
 ) -> Cloned:
-    """Clone a running or stopped container, and start the clone.
+    """Clone a running or stopped container, or a template.
 
     The clone's Notes, a field of Proxmox's web interface, name its source and allow its deletion.
     It does not get its source's Notes.
 
-    A clone with a conflict stays stopped and loses `onboot`, unless you send `start: true`. A
-    static address is a conflict if a node has it, if another container has it (even a stopped one,
-    but not a template), or if any container uses it as a gateway. A passed disk without
+    `start` defaults to true if the source is a template, and otherwise to false. A clone with a
+    conflict stays stopped even with `start: true`, so read `data.started`. A clone that is not to
+    start loses `onboot`, unless it is a template's and has no conflict.
+
+    A static address is a conflict if a node has it, if another container has it (even a stopped
+    one, but not a template), or if any container uses it as a gateway. A passed disk without
     `deny-write=1` is a conflict. Unless the source is a template, these are conflicts too: an
     address that may be set inside the guest, a physical network card, and a raw mount of NFS or of
     the host (outside /dev, /proc and /sys) without `ro` or `create=file`. Two simultaneous clones
@@ -750,14 +753,16 @@ def clone(
         raise
     change.warnings += conflicts
     has_conflict = inherits_conflict or bool(conflicts)
-    started = not has_conflict if start is None else start
+    # A copy of a working container would run its cron jobs, and use its VPN keys.
+    is_safe_to_run = source.conf.is_template and not has_conflict
+    started = is_safe_to_run if start is None else start and not has_conflict
+    if has_conflict:
+        change.warn(f"VM {new_vm_id} was not started; resolve each conflict before you start it")
     if started:
         change.free_source()
         set_power(change, START, new_vm_id)
-    elif has_conflict:
-        change.warn(f"VM {new_vm_id} was not started; resolve each conflict before you start it")
-        if ct.conf.flag("onboot"):
-            remove_onboot(change, new_vm_id)
+    elif ct.conf.flag("onboot") and not is_safe_to_run:
+        remove_onboot(change, new_vm_id)
     return Cloned(vm_id=new_vm_id, started=started)
 
 

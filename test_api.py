@@ -270,7 +270,7 @@ CHANGES = {
     "snapshot": ("POST", "/snapshot/create", {"snapshot_name": "new"}),
     "delsnapshot": ("DELETE", "/snapshot/delete", {"snapshot_name": "old"}),
     "rollback": ("POST", "/snapshot/rollback", {"snapshot_name": "old"}),
-    "clone": ("POST", "/clone/create", {"new_vm_id": 105, "new_vm_name": "web"}),
+    "clone": ("POST", "/clone/create", {"new_vm_id": 105, "new_vm_name": "web", "start": True}),
     "destroy": ("DELETE", "/clone/delete", {}),
     "start": ("POST", "/power/start", {}),
     "stop": ("POST", "/power/stop", {}),
@@ -2166,11 +2166,6 @@ def held_back(*warnings):
             STATIC, {"ip": "192.0.2.22/24"}, True, {**STATIC_NET, "ip": "192.0.2.22/24"}, None
         ),
         "switched to DHCP": (STATIC, {"ip": "dhcp"}, True, DHCP_NET, None),
-        "address in use and start true": (STATIC, {"start": True}, True, STATIC_NET, SHARES_21),
-        "address of a stopped source and start true": (
-            {**STATIC, "running": False}, {"start": True}, True, STATIC_NET, SHARES_21
-        ),
-        "DHCP and start true": (RUNNING, {"start": True}, True, DHCP_NET, None),
         "address of a stopped source": (
             {**STATIC, "running": False}, {}, False, STATIC_NET, SHARES_21
         ),
@@ -2292,7 +2287,6 @@ SOURCE_HAS_STOPPED = Mentions("source VM 104 has stopped", "start it")
     {
         "its address": ({}, [SHARES_21, NOT_STARTED], STOPPED_CLONE),
         "start false": ({"start": False}, [SHARES_21, NOT_STARTED], STOPPED_CLONE),
-        "start true": ({"start": True}, [SHARES_21], STARTED_CLONE),
         "another address": ({"ip": "192.0.2.22/24"}, [], STARTED_CLONE),
     },
 )
@@ -2368,25 +2362,64 @@ def test_one_warning_names_a_few_owners_of_an_address(api, vm_ids, owners):
     assert_success(change(api, "clone"), CLONED, held_back(warning))
 
 
+TEMPLATE = {"template": 1}
+LOST_ONBOOT = Mentions(105, "lost onboot")
+
+
 @on_both_nodes
 @table(
-    "source, parameters, loses_it",
+    "source, parameters, started, keeps_onboot",
     {
-        "a shared address": (STATIC, {}, True),
-        "a shared address and start false": (STATIC, {"start": False}, True),
-        "a physical card": ({"lines": ["lxc.net.1.type: phys"]}, {}, True),
-        "a shared address and start true": (STATIC, {"start": True}, False),
-        "no conflict and start false": ({}, {"start": False}, False),
-        "onboot is off already": ({**STATIC, "onboot": 0}, {}, False),
+        "a stopped container": ({}, {}, False, False),
+        "a running container": (RUNNING, {}, False, False),
+        "a container and null": ({}, {"start": None}, False, False),
+        "a container and false": ({}, {"start": False}, False, False),
+        "a container and true": (RUNNING, {"start": True}, True, True),
+        "a template": (TEMPLATE, {}, True, True),
+        "a copy of a template": (TEMPLATE, {"full": True}, True, True),
+        "a template and false": (TEMPLATE, {"start": False}, False, True),
+        "a template and true": (TEMPLATE, {"start": True}, True, True),
     },
 )
-def test_a_stopped_clone_with_a_conflict_loses_onboot(cluster, node, source, parameters, loses_it):
+def test_only_a_templates_clone_starts_unasked_now_or_at_boot(
+    cluster, node, source, parameters, started, keeps_onboot
+):
     host = cluster.host
-    host.add(104, node=node, **{"onboot": 1, **source})
-    warnings = change(cluster, "clone", **parameters).body["data"].get("warnings", [])
-    assert (Mentions(105, "lost onboot") in warnings) == loses_it
-    assert ("pct set 105 --onboot 0" in host.changes(node)) == loses_it
-    assert host.config(105)["onboot"] == ("0" if loses_it else host.config(104)["onboot"])
+    host.add(104, node=node, onboot=1, **source)
+    body = {"vm_id": 104, "new_vm_id": 105, "new_vm_name": "web", **parameters}
+    data = warned([] if keeps_onboot else [LOST_ONBOOT], {"vm_id": 105, "started": started})
+    assert_success(cluster.post("/clone/create", body), CLONED, data)
+    assert (host.is_running(105), host.config(105)["onboot"]) == (started, str(int(keeps_onboot)))
+    assert host.config(104)["onboot"] == "1"
+
+
+@pytest.mark.parametrize("onboot", [None, 0])
+def test_a_plain_clone_without_onboot_needs_no_warning_and_no_further_command(api, onboot):
+    api.host.add(104, onboot=onboot)
+    assert_success(change(api, "clone", start=None), CLONED, STOPPED_CLONE)
+    assert api.host.changes() == [pct_clone()]
+
+
+@on_both_nodes
+@pytest.mark.parametrize("starts", [None, False, True])
+@table(
+    "source, conflict",
+    {
+        "a shared address": (STATIC, SHARES_21),
+        "a physical card": ({"lines": ["lxc.net.1.type: phys"]}, Mentions("phys")),
+        "a template's disk": ({**TEMPLATE, "dev0": "/dev/sdb"}, Mentions("/dev/sdb")),
+    },
+)
+def test_a_clone_with_a_conflict_stays_stopped_and_loses_onboot(
+    cluster, node, starts, source, conflict
+):
+    host = cluster.host
+    host.add(104, node=node, onboot=1, **source)
+    data = warned([conflict, NOT_STARTED, LOST_ONBOOT], STOPPED_CLONE)
+    assert_success(change(cluster, "clone", start=starts), CLONED, data)
+    assert host.changes(node)[-1] == "pct set 105 --onboot 0"
+    assert (host.is_running(105), host.config(105)["onboot"]) == (False, "0")
+    assert_success(change(cluster, "start", 105), "Started VM 105")
 
 
 def test_a_clone_that_cannot_lose_onboot_is_incomplete(api):
@@ -2416,7 +2449,7 @@ def test_a_clone_that_fails_between_copy_and_start_loses_onboot(
     cluster.host.add(104, node=node, running=True, onboot=1)
     cluster.host.add_to_pool("web")
     cluster.host.inject(command, vm_id, **fault)
-    response = change(cluster, "clone", pool="web", start=True)
+    response = change(cluster, "clone", pool="web")
     assert_error(response, 500, "incomplete", error=error, details=TEXT, data=STOPPED_CLONE)
     assert (cluster.host.config(105)["onboot"], cluster.host.config(104)["onboot"]) == (onboot, "1")
     assert ("VM 105 has lost onboot" in response.body["details"]) == (onboot == "0")
@@ -2491,7 +2524,7 @@ def test_a_clone_fails_if_the_addresses_cannot_be_read(start, starts):
     assert not api.host.is_running(105)
 
 
-@table("starts, data", {"started": (None, STARTED_CLONE), "stopped": (False, STOPPED_CLONE)})
+@table("starts, data", {"started": (True, STARTED_CLONE), "stopped": (False, STOPPED_CLONE)})
 def test_a_clone_with_dhcp_reads_no_other_configuration(api, starts, data):
     api.host.add_many([104, 106])
     make_hang(api.host.config_path(106))
@@ -2602,17 +2635,14 @@ def test_a_dynamic_interface_beside_a_static_net0_makes_a_gateway_unnecessary(
         ),
     },
 )
-@table("starts, started", {"default": (None, False), "false": (False, False), "true": (True, True)})
-def test_the_address_of_a_clones_gateway_is_in_use(
-    api, source, parameters, address, starts, started
-):
+@pytest.mark.parametrize("starts", [None, False, True])
+def test_the_address_of_a_clones_gateway_is_in_use(api, source, parameters, address, starts):
     api.host.add(104, **source)
     response = change(api, "clone", start=starts, **parameters)
     warnings = [TWO_GATEWAYS] if "net1" in source else []
     warnings.append(Mentions(f"shares {address} with the gateway of VM 105"))
-    data = warned(warnings, STARTED_CLONE) if started else held_back(*warnings)
-    assert_success(response, CLONED, data)
-    assert api.host.is_running(105) == started
+    assert_success(response, CLONED, held_back(*warnings))
+    assert not api.host.is_running(105)
 
 
 @table(
@@ -2689,13 +2719,13 @@ def test_a_single_host_prefers_an_address_other_than_loopback(start_with_mounts,
         "before the new address": ("set", {}, ["192.0.2.21"]),
         "with onboot": ("set", {"onboot": 1}, ["192.0.2.21, and the setting onboot"]),
         "after the new address": ("start", {"onboot": 1}, []),
-        "another interface": ("start", {"net1": "name=eth1,ip6=fd00::5/64"}, ["fd00::5"]),
+        "another interface": ("start", {**TEMPLATE, "net1": "ip6=fd00::5/64"}, ["fd00::5"]),
     },
 )
 def test_a_failed_clone_names_the_addresses_of_its_source(api, failing, settings, kept):
     api.host.add(104, net0=static_net("192.0.2.21"), **settings)
     api.host.inject(failing, 105, stderr="it failed\n")
-    response = change(api, "clone", ip="192.0.2.22/24", start=True)
+    response = change(api, "clone", ip="192.0.2.22/24")
     assert_error(response, 500, "incomplete", details=TEXT, data=STOPPED_CLONE)
     details = response.body["details"]
     assert re.findall("VM 105 still has its source's address (.*)", details) == kept
@@ -2871,8 +2901,7 @@ def test_a_raw_mount_that_is_read_only_or_a_file_is_only_a_warning(api, entries,
 )
 def test_a_raw_mounts_warning_says_whether_both_can_write(api, entry, access):
     api.host.add(104, lines=[f"lxc.mount.entry: {entry}"])
-    data = warned([Mentions(entry.split()[0], access)], STARTED_CLONE)
-    assert_success(change(api, "clone", start=True), CLONED, data)
+    assert change(api, "clone").body["data"]["warnings"][0] == Mentions(entry.split()[0], access)
 
 
 @table(
@@ -2927,9 +2956,9 @@ def test_another_passed_device_is_harmless(api, line):
 
 
 @pytest.mark.parametrize("line", ["lxc.mount.entry: /srv/a a none bind", "lxc.net.1.type: phys"])
-@table("source, starts", {"a template": ({"template": 1}, None), "start true": ({}, True)})
-def test_a_template_or_start_true_leaves_only_the_warning_of_a_raw_line(api, line, source, starts):
-    api.host.add(104, lines=[line], **source)
+@pytest.mark.parametrize("starts", [None, True])
+def test_a_templates_raw_line_is_only_a_warning(api, line, starts):
+    api.host.add(104, lines=[line], template=1)
     warning = Mentions(105, line.partition(":")[0])
     assert_success(change(api, "clone", start=starts), CLONED, warned([warning], STARTED_CLONE))
 
@@ -4131,7 +4160,7 @@ def assert_may_be_corrupt(api, response, storage):
         "directory": ("pve1", {}, {"storage": "local"}, "local", 0),
         "btrfs": ("pve1", {}, {"storage": "btrfs"}, "btrfs", 1016 << 10),
         "NFS on another node": ("pve2", {}, {"storage": "nas"}, "nas", 4 * MIB - 1),
-        "although a start is demanded": ("pve1", {}, {"storage": "nas", "start": True}, "nas", 0),
+        "NFS on this node": ("pve1", {}, {"storage": "nas"}, "nas", 0),
         "only a mount point": ("pve1", {"mp0": "nas:104/data.raw,mp=/srv,size=1G"}, {}, "nas", 0),
     },
 )
@@ -4520,7 +4549,7 @@ def test_a_clone_whose_copy_was_killed_stays_stopped(cluster, node, storage):
     cluster.host.add(104, node=node, running=True)
     stdout = KILLED_COPY + "Number of files: 1\n" * 300  # later volumes push it out of `details`
     cluster.host.inject("clone", 104, works=True, exit_status=0, stdout=stdout)
-    response = change(cluster, "clone", storage=storage, start=True)
+    response = change(cluster, "clone", storage=storage)
     error, advice = Mentions(105, "may be corrupt", "killed"), Mentions("delete the clone 105")
     assert_error(response, 500, "incomplete", error=error, details=advice, data=STOPPED_CLONE)
     assert "make room" not in response.body["details"]
@@ -5390,8 +5419,8 @@ def test_the_aliases_of_vm_id_must_agree(api, names, status):
 )
 def test_the_parameters_of_a_clone_have_aliases(api, name_alias, id_alias):
     api.host.add(104)
-    response = api.post("/clone/create", {"vm_id": 104, name_alias: "web", id_alias: 105})
-    assert_success(response, CLONED, STARTED_CLONE)
+    body = {"vm_id": 104, name_alias: "web", id_alias: 105, "start": True}
+    assert_success(api.post("/clone/create", body), CLONED, STARTED_CLONE)
 
 
 BODY = b'{"vm_id": 104, "cores": 1}'
@@ -9530,7 +9559,7 @@ def test_a_released_record_is_read(start, added):
         }
     ]
     data = {"vm_id": 100, "started": True, "warnings": ["odd"]}
-    repeat = change(api, "clone", new_vm_id=None, headers=ONCE)
+    repeat = change(api, "clone", new_vm_id=None, start=None, headers=ONCE)
     assert_success(repeat, "Cloned VM 104 to new VM 100 (web)", data)
 
 

@@ -24,7 +24,7 @@ UPTIME_SECONDS = 60  # at the beginning; a container that has just started has n
 
 INTRODUCTION = """\
 Simulated host with containers 104 and 106 (running) and 107 (stopped), in {directory}
-The load rises and falls every three minutes. A clone of 104 takes half of its load.
+The load rises and falls every three minutes. A running clone of 104 takes half of its load.
 Open {url}/ in a browser for a list of the endpoints.
 Press Ctrl-C to stop. Try these requests in another terminal:
 
@@ -42,6 +42,7 @@ curl -sS -H "X-API-Key: $KEY" "{url}/snapshot/list?vm_id=104"
 {post} '{{"vm_id": 104, "snapshot_name": "backup_20241224"}}' {url}/snapshot/rollback
 {post} '{{"vm_id": 104, "snapshot_name": "backup_20241224"}}' -X DELETE {url}/snapshot/delete
 {post} '{{"vm_id": 104, "new_vm_id": 105, "new_vm_name": "test_clone"}}' {url}/clone/create
+{post} '{{"vm_id": 105}}' {url}/power/start
 {post} '{{"vm_id": 105}}' -X DELETE {url}/clone/delete
 curl -sS -H "X-API-Key: $KEY" "{url}/resource/node/status?node_name=proxmox"
 curl -sS -H "X-API-Key: $KEY" {url}/resource/cluster/status
