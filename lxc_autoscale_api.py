@@ -555,6 +555,9 @@ def roll_back(change: Change, vm_id: int, snapshot_name: str) -> None:
 
     Rolling back a running container needs VE 7.3 or later.
 
+    A rollback keeps its command slot while HA stops the container, so a batch of rollbacks under HA
+    needs `Prefer: respond-async`.
+
     Under HA, the daemon stops a running container before it asks Proxmox for the rollback. So the
     container is restarted even if Proxmox then refuses, for example because a storage is offline,
     or because another tool has taken a newer ZFS snapshot, which the daemon cannot see. If one of
@@ -1349,9 +1352,7 @@ def reboot_container(change: Change, vm_id: int, timeout: int = 300) -> None:
     ignores the shutdown, the request fails after about twice the timeout. If a task locks it in
     between, the start waits for up to `proxmox.long_change_timeout_seconds`.
     """
-    wait_out_start(change, vm_id)  # otherwise it would miss the signal, and be killed
-    change.take_slot()
-    ct = change.fetch_power_state(vm_id)
+    ct = wait_out_start(change, vm_id)  # otherwise it would miss the signal, and be killed
     is_application = ct.conf.init_program != DEFAULT_INIT  # such a program often ignores the signal
     harmless = None if is_application else "mounted"  # pct shutdown accepts no lock
     ct.refuse_if_locked(harmless)  # pct reboot would stop it, and then fail to start it
@@ -1385,7 +1386,6 @@ def set_power(change: Change, command: Command, vm_id: int, **options: Any) -> N
         return
     if command is SHUTDOWN:  # a guest misses the signal until its init runs
         wait_out_start(change, vm_id)
-        change.take_slot()
     if is_under_ha:
         if not settle_through_ha(change, vm_id, runs, options.get("timeout", 0)):
             change.warn(already)
@@ -1393,6 +1393,7 @@ def set_power(change: Change, command: Command, vm_id: int, **options: Any) -> N
     if runs and (seconds := change.read(seconds_until_firewall_is_loaded, vm_id)):
         change.free_slot()
         time.sleep(seconds)
+        operations.wait_for_slot(change.operation)
     try:
         step = change.pct(command, vm_id=vm_id, **options)
         wait_until(change, vm_id, runs, step, options.get("timeout", 0))
@@ -1412,10 +1413,8 @@ def start_once_unlocked(change: Change, vm_id: int) -> None:
     """Wait for a lock to go, and start a container. A backup would not start it afterwards."""
     seconds = config.proxmox.long_change_timeout_seconds
     for _ in attempts(seconds, POLL_SECONDS):
-        if not (lock := change.fetch_power_state(vm_id).conf.lock):
-            change.take_slot()
+        if not (lock := change.fetch_power_state(vm_id).conf.lock):  # HA would fail on a lock
             try:
-                change.fetch_now(vm_id).refuse_if_locked()  # HA would fail on a lock
                 return set_power(change, START, vm_id)
             except ApiError:
                 lock = change.fetch_now(vm_id).conf.lock
@@ -1513,7 +1512,9 @@ def settle_through_ha(
             else:
                 change.run(HA_MANAGER, vm_id, ["crm-command", "stop", f"ct:{vm_id}", str(timeout)])
             is_requested = True
-        change.free_slot()
+        # A rollback keeps its slot during the stop, or a whole batch would go down at once.
+        if runs or change.operation.route.effect != "rolls_back":
+            change.free_slot()
     state = f"state {ha.state}" if ha else "not managed"
     raise ApiError(500, f"Proxmox HA has not {goal} VM {vm_id} in time ({state})")
 
@@ -1637,8 +1638,6 @@ class Change:
         self.ct = before[self.vm_id]
         self.nodes = {ct.vm_id: ct.node for ct in before.values()}  # where each was last seen
         self.free_slot = partial(operations.free_slot, operation)  # while it only waits
-        # `run` calls this. Call it earlier, too, if the wait for a slot could outdate a check.
-        self.take_slot = partial(operations.take_slot, operation)
         self.steps: list[Step] = []  # the commands that were started and not undone
         self.warnings: list[str] = []
         self.repairs: list[str] = []  # commands that are left for an administrator
@@ -1682,9 +1681,10 @@ class Change:
 
         For a command whose exit status proves nothing, `verify` returns the error, or None.
         """
-        self.take_slot()
         if self.has_begun:  # during an outage, the command would fail
             self.read(lambda: require_writable_cluster(self.locate(vm_id)))
+        # It takes a slot without waiting, which would outdate its checks or keep a container down.
+        self.operation.busy_since = time.monotonic()
         try:
             step = run_on(self.nodes[vm_id], command, arguments)
         except ResultUnknown:
@@ -2085,7 +2085,7 @@ def commands_in_the_way(operation: Operation, busy: list[Operation], limit: int)
     slow_before = time.monotonic() - SLOW_SECONDS
     recent = [each for each in busy if (each.busy_since or 0) > slow_before]
     if operation.route.is_heavy:
-        # A change that has begun, such as a clone before its start, does not wait for a long copy.
+        # A clone that has begun needs a slot for its start, and does not wait for a long copy.
         heavy = [each for each in (recent if operation.began else busy) if each.route.is_heavy]
         if len(heavy) >= max(1, limit * 3 // 4):  # the rest is for power and scaling
             return heavy
@@ -2251,13 +2251,11 @@ class OperationQueue:
                 operation.busy_since = None
                 self.schedule()
 
-    def take_slot(self, operation: Operation) -> None:
-        """Note that a command begins. An operation that has freed its slot first waits for one."""
-        if operation.busy_since is None:
-            operation.slot_request = threading.Event()
-            self.schedule()
-            operation.slot_request.wait()
-        operation.busy_since = time.monotonic()
+    def wait_for_slot(self, operation: Operation) -> None:
+        """Wait until an operation that has freed its slot has one again."""
+        operation.slot_request = threading.Event()
+        self.schedule()
+        operation.slot_request.wait()
 
     def reserve_id(self, operation: Operation, candidates: Iterable[int], where: str) -> None:
         """Give a clone the first id that no other operation is using."""
@@ -5911,8 +5909,9 @@ API key has its own idempotency keys, which last as long as their changes are in
 Each resource pool has its own history, so its clients cannot push out others' idempotency keys.
 An idempotency key is lost if its record is unreadable.
 
-Clones with their starts, snapshots, rollbacks and deletions share three quarters of
-`proxmox.max_commands`. If that many hang, the next such change gets 503. Hanging commands delay a
+`proxmox.max_commands` decides when a change may begin; afterwards, only a start that has waited for
+the firewall obeys it again. Clones with their starts, snapshots, rollbacks and deletions share
+three quarters of it. If that many hang, the next such change gets 503. Hanging commands delay a
 start, stop or scaling request by up to 30 s. If very many hang, that request can get 503. At most
 six SSH logins to one node are under way at once, and at most four reads of its status. A request
 that waits longer than `proxmox.read_timeout_seconds` for its first login gets 503.

@@ -107,7 +107,10 @@ proxmox:
   cgroup_dir: "/sys/fs/cgroup"
   # Whether containers on other cluster nodes can be read and changed: auto or off.
   cluster: auto
-  # Maximum number of concurrent commands. 0 means two per CPU, and at least 4.
+  # A change begins only while fewer commands than this run. 0 means two per CPU, and at least 4.
+  # More can run at once: a change that has begun goes on, and a command that has run for over 30 s
+  # no longer counts. Clones, snapshots, rollbacks and deletions share three quarters of this
+  # number, however long they run.
   max_commands: 0
   # Timeout for commands that only read, such as pct list.
   read_timeout_seconds: 15

@@ -1053,19 +1053,18 @@ def test_a_shutdown_waits_for_the_start_of_a_container_that_comes_back(start):
     {
         "a stop, after a container has come back": ("stop", False, True),
         "a shutdown, after a start": ("shutdown", True, True),
+        "a reboot, after a start": ("reboot", True, True),
         "a start, after another has failed": ("start", True, False),
     },
 )
-def test_after_a_wait_a_power_request_takes_a_slot_again(start, kind, is_starting, runs_afterwards):
+def test_after_a_wait_a_power_request_needs_no_free_slot(start, kind, is_starting, runs_afterwards):
     api = start(**PATIENT)
     api.host.add(104)
     set_command_socket(api.host.directory, 104, is_starting)
     assert change(api, kind, headers=ASYNC).status == 202
     with slot_taken_by_106(api):
         api.host.set_running(104, runs_afterwards)
-        time.sleep(0.5)  # the wait ends meanwhile
-        assert api.host.changes() == ["pct set 106 --cores 1"]
-    wait_for_states(api, ["done"])
+        wait_for_states(api, ["done"])
     assert api.host.changes()[1].startswith(f"pct {kind} 104")
 
 
@@ -1080,35 +1079,27 @@ def slot_taken_by_106(api):
 
 
 @table("kind, ha", {"a reboot": ("reboot", None), "a shutdown under HA": ("shutdown", "started")})
-def test_a_lock_is_checked_after_the_wait_for_a_slot(start, kind, ha):
+def test_a_lock_is_checked_after_the_wait_for_a_start(start, kind, ha):
     api = start(**ONE_COMMAND)
     api.host.add(104, ha=ha)
     set_command_socket(api.host.directory, 104, True)
-    assert change(api, kind, headers=ASYNC).status == 202
-    with slot_taken_by_106(api):
-        api.host.set_running(104, True)
-        time.sleep(0.5)  # the wait for the start ends meanwhile
-        api.host.append_to_config(104, "lock: backup")
-    (row,) = wait_for_states(api, ["failed"])
-    assert (row["status"], row["outcome"]) == (409, "nothing_done")
+    request = api.background(change, api, kind)
+    wait_until_it_only_waits(api)
+    api.host.append_to_config(104, "lock: backup")
+    api.host.set_running(104, True)
+    assert_error(request.result(), 409, "nothing_done", error=Mentions("backup"))
     assert api.host.changes() == ["pct set 106 --cores 1"]
 
 
-def test_a_reboot_under_ha_notices_a_lock_that_came_during_its_wait_for_a_slot(start):
+def test_an_application_container_under_ha_does_not_stay_down_for_lack_of_a_slot(start):
     api = start(**ONE_COMMAND)
     api.host.add(104, **APPLICATION, ha="started")
     with contextlib.ExitStack() as stack:
         with api.host.hold("ha", 104):
             assert change(api, "reboot", headers=ASYNC).status == 202
             stack.enter_context(slot_taken_by_106(api))
-        wait_until(lambda: not api.host.is_running(104))
-        time.sleep(0.5)  # the wait for HA ends meanwhile
-        api.host.append_to_config(104, "lock: backup")
-    wait_for_states(api, ["done"], 106)
-    assert change(api, "set", 106).status == 200  # the reboot has had the slot before this
-    assert api.host.changes()[1:] == ["pct set 106 --cores 1"] * 2
-    remove_lock(api.host)
-    wait_for_states(api, ["done"])
+        wait_for_states(api, ["done"])
+    assert api.host.changes()[-1] == "ha-manager set ct:104 --state started"
 
 
 def test_a_clones_start_follows_a_migration_during_its_wait_for_a_slot(start):
@@ -1127,19 +1118,37 @@ def test_a_clones_start_follows_a_migration_during_its_wait_for_a_slot(start):
     assert api.host.changes("pve2") == ["pct start 105"]
 
 
-def test_after_its_wait_for_ha_a_rollback_takes_a_slot_again(start):
+def test_a_rollback_keeps_its_slot_while_ha_stops_its_container_but_not_for_the_start(start):
     api = start(**ONE_COMMAND)
-    api.host.add(104, **RUNNING_UNDER_HA, snapshots=["old"])
-    api.host.add(106)
-    with api.host.hold("set", 106):
+    api.host.add_many([104, 106], **RUNNING_UNDER_HA, snapshots=["old"])
+    with api.host.hold("ha-start", 104):
         with api.host.hold("ha", 104):
-            assert change(api, "rollback", headers=ASYNC).status == 202
-            assert change(api, "set", 106, headers=ASYNC).status == 202
-            api.host.wait_until_held("set", 106)
-        wait_until(lambda: not api.host.is_running(104))
-        time.sleep(0.5)  # the wait ends meanwhile
-        assert api.host.changes()[1:] == ["pct set 106 --cores 1"]
+            for vm_id in 104, 106:
+                assert change(api, "rollback", vm_id, headers=ASYNC).status == 202
+            api.host.wait_until_held("ha", 104)
+        wait_for_states(api, ["done"], 106)
+        assert operations(api)[0]["state"] == "running"
     wait_for_states(api, ["done"])
+    assert api.host.changes() == [
+        "ha-manager crm-command stop ct:104 0",
+        "pct rollback 104 old --start 1",
+        "ha-manager crm-command stop ct:106 0",
+        "pct rollback 106 old --start 1",
+    ]
+
+
+def test_a_slow_stop_by_ha_holds_up_the_next_rollback_but_no_light_change(start):
+    api = start(constants={"SLOW_SECONDS": 0}, proxmox={"max_commands": 1})
+    api.host.add_many([104, 105], **RUNNING_UNDER_HA, snapshots=["old"])
+    with contextlib.ExitStack() as stack:
+        with api.host.hold("ha", 104):
+            for vm_id in 104, 105:
+                assert change(api, "rollback", vm_id, headers=ASYNC).status == 202
+            api.wait_for_log("ran ha-manager")
+            stack.enter_context(slot_taken_by_106(api))
+            assert operations(api, 105)[0]["state"] == "waiting"
+        wait_for_states(api, ["done"])
+    wait_for_states(api, ["done"], 105)
 
 
 def test_the_zombie_of_a_failed_start_is_no_running_container(start):
