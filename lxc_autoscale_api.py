@@ -1335,7 +1335,8 @@ def stop_container(change: Change, vm_id: int) -> None:
 def shut_down_container(change: Change, vm_id: int, timeout: int = 60) -> None:
     """Graceful shutdown. It fails after about twice the timeout if the container ignores it.
 
-    Like a reboot, it first waits for a start that is under way.
+    Like a reboot, it first waits for a start that is under way, and gets 409 if that takes longer
+    than the timeout. A guest such as NixOS can still miss either request in its first seconds.
     """
     set_power(change, SHUTDOWN, vm_id, timeout=timeout, forceStop=False)
 
@@ -1352,7 +1353,7 @@ def reboot_container(change: Change, vm_id: int, timeout: int = 300) -> None:
     ignores the shutdown, the request fails after about twice the timeout. If a task locks it in
     between, the start waits for up to `proxmox.long_change_timeout_seconds`.
     """
-    ct = wait_out_start(change, vm_id)  # otherwise it would miss the signal, and be killed
+    ct = wait_out_start(change, vm_id, timeout)  # otherwise it would miss the signal, and be killed
     is_application = ct.conf.init_program != DEFAULT_INIT  # such a program often ignores the signal
     harmless = None if is_application else "mounted"  # pct shutdown accepts no lock
     ct.refuse_if_locked(harmless)  # pct reboot would stop it, and then fail to start it
@@ -1385,7 +1386,7 @@ def set_power(change: Change, command: Command, vm_id: int, **options: Any) -> N
         change.warn(already)
         return
     if command is SHUTDOWN:  # a guest misses the signal until its init runs
-        wait_out_start(change, vm_id)
+        wait_out_start(change, vm_id, options["timeout"])
     if is_under_ha:
         if not settle_through_ha(change, vm_id, runs, options.get("timeout", 0)):
             change.warn(already)
@@ -1454,9 +1455,9 @@ def may_have_just_run(ct: Container) -> bool:
     return is_modified_since(ct, time.time() - DOWN_SECONDS)
 
 
-def wait_out_start(change: Change, vm_id: int) -> Container:
+def wait_out_start(change: Change, vm_id: int, timeout: int | None = None) -> Container:
     """Wait until a start that is under way has worked or failed, and return the container."""
-    seconds = config.proxmox.long_change_timeout_seconds
+    seconds = timeout or config.proxmox.long_change_timeout_seconds
     for _ in attempts(seconds, POLL_SECONDS):
         ct = change.fetch_power_state(vm_id)
         if not change.read(fetch_is_starting, ct):

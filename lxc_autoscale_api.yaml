@@ -117,6 +117,6 @@ proxmox:
   # Timeout after which a scaling request gets a 504 response. The change itself goes on.
   change_timeout_seconds: 60
   # The same for clones, snapshots, rollbacks, deletions and power requests.
-  # This also limits the wait for a start of the container that is already under way, and the wait
-  # for a lock that interrupts an application container's reboot.
+  # This also limits how long a start waits for another that is already under way, and the wait for
+  # a lock that interrupts an application container's reboot.
   long_change_timeout_seconds: 3600

@@ -1013,7 +1013,7 @@ def test_a_start_waits_for_another_that_is_still_mounting_the_disks(start, works
     assert api.host.changes()[1:] == commands
 
 
-@table(
+with_each_signal_to_shut_down = table(
     "kind, container, command",
     {
         "a shutdown": ("shutdown", {}, "pct shutdown 104"),
@@ -1022,6 +1022,9 @@ def test_a_start_waits_for_another_that_is_still_mounting_the_disks(start, works
         "an application's reboot": ("reboot", {"entrypoint": "/a"}, "pct shutdown 104"),
     },
 )
+
+
+@with_each_signal_to_shut_down
 def test_the_signal_to_shut_down_waits_for_a_start_that_is_under_way(
     start, kind, container, command
 ):
@@ -1034,6 +1037,20 @@ def test_the_signal_to_shut_down_waits_for_a_start_that_is_under_way(
     api.host.set_running(104, True)
     assert_success(request.result(), TEXT)
     assert api.host.changes()[1].startswith(command)
+
+
+@with_each_signal_to_shut_down
+def test_the_signal_to_shut_down_gives_up_on_a_start_after_its_timeout(
+    api, kind, container, command
+):
+    api.host.add(104, **container)
+    set_command_socket(api.host.directory, 104, True)
+    response = change(api, kind, timeout=1)
+    assert_error(response, 409, "nothing_done", error=Mentions("start of VM 104", "after 1 s"))
+    assert api.host.changes() == []
+    api.host.set_running(104, True)
+    assert change(api, kind).status == 200
+    assert api.host.changes()[0].startswith(command)
 
 
 def test_a_shutdown_waits_for_the_start_of_a_container_that_comes_back(start):
