@@ -908,8 +908,8 @@ def claim_room(change: Change, storage: Storage, space: Space, need: Claim, advi
     free = math.inf if space.free is None else space.free
     spare = free - space.reserve - sum(need)
     # Claims overstate, because what a change has already written counts twice. That must not
-    # refuse a small change, such as an autoscaler's growth.
-    is_small = sum(need) <= free * PERCENT
+    # refuse a small change, such as an autoscaler's growth. Copies come in batches, and add up.
+    is_small = not need.data and need.tables <= free * PERCENT
     operations.drop_lapsed_claims()
     with operations.lock:
         claims = [each.claims[place] for each in operations.claimants if place in each.claims]

@@ -4932,6 +4932,22 @@ def test_a_small_change_subtracts_no_claims(api, added_gb, status):
     assert change(api, "resize", 106, disk_size=added_gb).status == status
 
 
+def test_even_small_copies_subtract_all_claims(start):
+    """Each copy of 6 GB needs under 1 % of the free space. The large one leaves room for two."""
+    api = start(proxmox={"max_commands": 8})
+    api.host.fill_pool("pve/data", 0, size_gb=1000)
+    for vm_id, size_gb in {104: 935, 110: 6, 111: 6, 112: 6}.items():
+        api.host.add(vm_id, rootfs=f"local-lvm:vm-{vm_id}-disk-0,size={size_gb}G")
+        api.host.fill_volume(f"pve/vm-{vm_id}-disk-0", size_gb, size_gb)
+    with contextlib.ExitStack() as stack:
+        for vm_id in 104, 110, 111:
+            stack.enter_context(api.host.hold("clone", vm_id))
+            assert change(api, "clone", vm_id, new_vm_id=vm_id + 100, headers=ASYNC).status == 202
+            api.host.wait_until_held("clone", vm_id)
+        assert_error(change(api, "clone", 112), 409, "nothing_done", error=CLAIMED)
+        assert change(api, "resize", 112).status == 200
+
+
 def test_a_copy_to_zfs_from_another_storage_type_ignores_claims(api):
     api.host.add(104, **ON_ZFS)
     api.host.add(106)
