@@ -2959,6 +2959,37 @@ def test_a_passed_disk_is_a_conflict(api, line, name):
     assert_success(change(api, "clone"), CLONED, held_back(warning))
 
 
+THREE_LOOPS = ["loop0", "loop1", "loop2"]
+PARTITIONS = ["loop0", "loop0p1", "loop0p2", "loop0p3"]
+
+
+@table(
+    "line",
+    {
+        "devN": "dev{number}: /dev/{name}",
+        "a raw mount": "lxc.mount.entry: /dev/{name} dev/{name} none bind,create=file 0 0",
+    },
+)
+@table(
+    "names, disks",
+    {
+        "with their control": (["loop0", "loop-control"], []),
+        "three": (THREE_LOOPS, THREE_LOOPS),
+        "four": ([*THREE_LOOPS, "loop3"], []),
+        "all": ([f"loop{number}" for number in range(256)], []),
+        "one of three is passed twice": ([*THREE_LOOPS, "loop0"], THREE_LOOPS),
+        "one with partitions": (PARTITIONS, PARTITIONS),
+        "beside a disk": (["loop-control", "loop0", "sdb"], ["sdb"]),
+    },
+)
+def test_a_supply_of_loop_devices_is_no_conflict(api, line, names, disks):
+    api.host.add(104)
+    lines = [line.format(number=number, name=name) for number, name in enumerate(names)]
+    api.host.append_to_config(104, *lines)
+    warnings = [Mentions(f"the disk /dev/{name} ") for name in disks]
+    assert_success(change(api, "clone"), CLONED, held_back(*warnings) if disks else STARTED_CLONE)
+
+
 def test_a_templates_passed_disk_is_a_conflict(api):
     api.host.add(104, template=1, dev0="/dev/sdb")
     warning = Mentions(105, "/dev/sdb", "other clone")
