@@ -3362,13 +3362,15 @@ def show_status(vm_id: int) -> Success[ContainerStatus]:
     - `cores` is null without a limit. `cpu` is the lower of `cores` and cpulimit, and `cpu_usage`
       the percentage of that used in the last 10 s. Just after scaling, it can be too low or above
       100. It is null for about 25 s after a start, and in the first report after pvestatd restarts.
-      It stays below 100 if the node has fewer CPUs than `cpu`, or the container is pinned to fewer.
+      It stays below 100 if the node has fewer CPUs than `cpu`.
       One value can be wrong, even 0, when pvestatd or any container on the node starts or stops.
       While a storage is unreachable, each value may cover less than a second, and so be far from
       the average. Disabling that storage until it is back helps, but affects all nodes, and keeps
       its containers from starting. According to its changelog, pve-manager 9.2.22 corrects that
       measurement.
     - A raw `lxc.cgroup2.cpu.max` line counts as cpulimit, which it overrides at each start.
+    - For `cpu`, the CPUs of a raw `lxc.cgroup2.cpuset.cpus` line take the place of `cores`. The
+      line is ignored unless it is a plain list such as `0-3,8`.
     - As in Proxmox, disk traffic is counted again for each stacked device, such as the layers of
       LVM-thin. On ZFS, writes and most reads are not counted.
     - After a rollback has shrunk the root disk, `disk_used` is null until the next report. A shrink
@@ -3775,6 +3777,16 @@ class Section(NamedTuple):
         command = dict(self.raw_lines).get("lxc.init.cmd") or self.values.get("entrypoint", "")
         return (command.split() or [DEFAULT_INIT])[0]
 
+    @property
+    def pinned_cpus(self) -> int:
+        """How many CPUs a raw list such as `0-3,8` names, or 0. Proxmox then ignores `cores`."""
+        text = dict(self.raw_lines).get("lxc.cgroup2.cpuset.cpus", "")
+        if not text or not all(CPU_RANGE.fullmatch(item) for item in text.split(",")):
+            return 0
+        # Its ranges may overlap or be huge, so count what they leave out.
+        gaps = unused_ranges(text.replace(",", "\n"), 0, sys.maxsize)
+        return sys.maxsize - sum(map(len, gaps))
+
     def size(self, disk: str) -> int | None:
         return self.disks[disk].size if disk in self.disks else None
 
@@ -3798,6 +3810,7 @@ class Section(NamedTuple):
 SECTION_HEADER = re.compile(r"(?m)^\[([\w:-]+)\][^\S\n]*$")
 RAW_LINE = re.compile(r"(lxc\.[a-z0-9_.-]+)(?::|\s*=)(.*)")
 RAW_CPU_QUOTA = "lxc.cgroup2.cpu.max"
+CPU_RANGE = re.compile(r"[0-9]{1,18}(-[0-9]{1,18})?")
 DEFAULT_INIT = "/sbin/init"
 SETTING_LINE = re.compile(r"([a-z][a-z_]*[0-9]*):\s*(\S.*)")
 
@@ -3917,8 +3930,8 @@ def parse_resource_pools(text: str) -> ResourcePools:
 
 
 def unused_ranges(text: str, lower: int, upper: int) -> Iterator[range]:
-    """Yield the gaps between the lines `104` and `100-103` of used-guest-ids (PVE::GuestID)."""
-    lines = re.findall(r"(?m)^([0-9]{1,18})(?:-([0-9]{1,18}))?$", text)
+    """Yield the gaps between lines like `104` and `100-103`, as in used-guest-ids."""
+    lines = re.findall(r"(?m)^([0-9]{1,18})(?:-([0-9]{1,18}))?$", text)  # see PVE::GuestID
     for first, last in sorted((int(first), int(last or first)) for first, last in lines):
         yield range(lower, min(first, upper))
         lower = max(lower, first, last + 1)  # a reversed range has no ids
@@ -4575,7 +4588,8 @@ class Observation(NamedTuple):
 
     def cpu_limit(self) -> float | None:
         """Return how many CPUs it may use."""
-        limits = [limit for limit in (self.ct.conf.cores, self.ct.conf.cpulimit) if limit]
+        conf = self.ct.conf
+        limits = [limit for limit in (conf.pinned_cpus or conf.cores, conf.cpulimit) if limit]
         reported = self.usage.cpus if self.runs else None
         return min(limits) if limits else reported or cpus_of(self.ct.node)
 

@@ -10425,6 +10425,23 @@ def test_the_status_and_the_metric_follow_a_raw_cpu_quota(api):
     assert metrics(api)['container_cpu_limit_cores{container_id="104"}'] == 4
 
 
+@table(
+    "settings, reported_cpus, cpu, percent",
+    {
+        "more cores": ({"cores": 12}, 12, 6, 50),
+        "fewer cores": ({"cores": 2}, 2, 6, 50),
+        "no cores": ({"cores": None}, 24, 6, 50),
+        "a lower cpulimit": ({"cores": 12, "cpulimit": 3}, 12, 3, 100),
+        "a higher cpulimit": ({"cores": None, "cpulimit": 8}, 8, 6, 50),
+    },
+)
+def test_the_status_and_the_metric_follow_pinned_cpus(api, settings, reported_cpus, cpu, percent):
+    api.host.add(104, running=True, lines=["lxc.cgroup2.cpuset.cpus: 0-3,8,9"], **settings)
+    api.host.report_container(104, cpus=reported_cpus, cpu=3 / reported_cpus)
+    assert_status_and_list_show(api, cores=settings["cores"], cpu=cpu, cpu_usage=percent)
+    assert metrics(api)['container_cpu_limit_cores{container_id="104"}'] == cpu
+
+
 def test_cpu_usage_is_relative_to_a_lower_cpulimit(cluster):
     cluster.host.add(104, node="pve2", cores=2, cpulimit=1)
     cluster.host.report_container(104, cpus=2, cpu=0.25)
@@ -13951,6 +13968,31 @@ def test_a_raw_value_loses_one_matching_pair_of_quotes(written, value):
 def test_a_raw_cpu_quota_overrides_cpulimit(endings, cpulimit):
     lines = "".join(f"lxc.cgroup2.cpu.max{ending}\n" for ending in endings)
     assert module.parse_section(f"{lines}cpulimit: 3").cpulimit == cpulimit
+
+
+@table(
+    "values, count",
+    {
+        "no line": ([], 0),
+        "the first CPU": (["0"], 1),
+        "ranges and single CPUs": (["0-3,8"], 5),
+        "in any order": (["16-17,0,4-4"], 4),
+        "ranges that overlap": (["2-5,0-3,3"], 6),
+        "in quotes": (['"2-3"'], 2),
+        "the last line counts": (["0-7", "0-1"], 2),
+        "a huge range is not expanded": (["0-999999999"], 10**9),
+        "too many digits": (["0-" + "9" * 5000], 0),
+        "an empty value": ([""], 0),
+        "a reversed range": (["5-3"], 0),
+        "a stride": (["0-7:2/4"], 0),
+        "up to the last CPU": (["0,2-N"], 0),
+        "a comment": (["0,1 # two"], 0),
+        "a digit that is not ASCII": (["٤"], 0),
+    },
+)
+def test_only_a_plain_list_of_pinned_cpus_is_counted(values, count):
+    lines = "".join(f"lxc.cgroup2.cpuset.cpus: {value}\n" for value in values)
+    assert module.parse_section(lines).pinned_cpus == count
 
 
 @table(
