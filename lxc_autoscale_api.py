@@ -86,7 +86,7 @@ from typing import (
 )
 from urllib.parse import parse_qsl, unquote
 
-VERSION = "3.0.0"
+VERSION = "4.0.0"
 CONFIG_PATH = "/etc/lxc_autoscale_ml/lxc_autoscale_api.yaml"
 SAMPLE_KEY = "your-secret-api-key"
 
@@ -523,6 +523,7 @@ def create_snapshot(change: Change, vm_id: int, snapshot_name: str, description:
     """Create a snapshot of a container.
 
     It gets a warning if Proxmox reports less than twice the reserve left on one of its thin pools.
+    That covers the pool's data, and not its metadata.
     """
     # A snapshot is never refused for room, because a nightly job prunes only after a new one.
     change.pct(SNAPSHOT, snapshot_name, description=description or None)
