@@ -759,14 +759,14 @@ def clone(
     change.warnings += conflicts
     has_conflict = inherits_conflict or bool(conflicts)
     # A copy of a working container would run its cron jobs, and use its VPN keys.
-    is_safe_to_run = source.conf.is_template and not has_conflict
-    started = is_safe_to_run if start is None else start and not has_conflict
+    starts_by_default = source.conf.is_template and not has_conflict
+    started = starts_by_default if start is None else start and not has_conflict
     if has_conflict:
         change.warn(f"VM {new_vm_id} was not started; resolve each conflict before you start it")
     if started:
         change.free_source()
         set_power(change, START, new_vm_id)
-    elif ct.conf.flag("onboot") and not is_safe_to_run:
+    elif ct.conf.flag("onboot") and not starts_by_default:
         remove_onboot(change, new_vm_id)
     return Cloned(vm_id=new_vm_id, started=started)
 
@@ -1162,7 +1162,7 @@ def passed_disks(conf: Section) -> list[str]:
             if not BOOLEANS.get(options.get("deny-write", "").lower()):
                 paths.append(options.get("path", ""))
     loops = {path for path in paths if re.fullmatch(r"/dev/loop\d+", path)}
-    if "/dev/loop-control" in paths or len(loops) > 3:  # the guest takes a free one of this supply
+    if "/dev/loop-control" in paths or len(loops) > 3:  # a supply: each guest takes a free one
         paths = [path for path in paths if path not in loops]
     disk = r"/dev/(sd|x?vd|nvme|mmcblk|md|dm-|loop\d|zd|d?rbd|disk/|zvol/|mapper/(?!control$))"
     return [path for path in paths if re.match(disk, path)]
@@ -1689,7 +1689,7 @@ class Change:
         """
         if self.has_begun:  # during an outage, the command would fail
             self.read(lambda: require_writable_cluster(self.locate(vm_id)))
-        # It takes a slot without waiting, which would outdate its checks or keep a container down.
+        # Take a slot at once, because a wait would outdate the checks or keep a container down.
         self.operation.busy_since = time.monotonic()
         try:
             step = run_on(self.nodes[vm_id], command, arguments)
@@ -3780,7 +3780,7 @@ class Section(NamedTuple):
 
     @property
     def pinned_cpus(self) -> int:
-        """How many CPUs a raw list such as `0-3,8` names, or 0. Proxmox then ignores `cores`."""
+        """How many CPUs a raw list such as `0-3,8` names, which overrides `cores`; 0 if none."""
         text = dict(self.raw_lines).get("lxc.cgroup2.cpuset.cpus", "")
         if not text or not all(CPU_RANGE.fullmatch(item) for item in text.split(",")):
             return 0

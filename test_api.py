@@ -1085,6 +1085,19 @@ def test_after_a_wait_a_power_request_needs_no_free_slot(start, kind, is_startin
     assert api.host.changes()[1].startswith(f"pct {kind} 104")
 
 
+def test_a_command_after_a_wait_counts_against_max_commands(start):
+    api = start(**PATIENT)
+    api.host.add(104)
+    request = api.background(change, api, "stop")
+    wait_until_it_only_waits(api)
+    with api.host.hold("stop", 104):
+        api.host.set_running(104, True)
+        api.host.wait_until_held("stop", 104)
+        assert change(api, "set", 106, headers=ASYNC).status == 202
+        assert operations(api, 106)[0]["state"] == "waiting"
+    assert_success(request.result(), "Stopped VM 104")
+
+
 @contextlib.contextmanager
 def slot_taken_by_106(api):
     """With `ONE_COMMAND`, take the slot as soon as the change of 104 only waits."""
