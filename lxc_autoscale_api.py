@@ -816,7 +816,7 @@ def copy_container(
 
 def remove_onboot(change: Change, vm_id: int) -> None:
     change.pct(SET, vm_id=vm_id, onboot=False)
-    change.warn(f"VM {vm_id} has lost onboot, so that it stays stopped at the next boot")
+    change.warn(f"VM {vm_id} has lost onboot, so it stays stopped at boot; see /power/onboot")
 
 
 def join_pool(change: Change, vm_id: int, pool: str | None, old_pool: str | None) -> None:
@@ -1377,6 +1377,15 @@ def reboot_container(change: Change, vm_id: int, timeout: int = 300) -> None:
         cause = f"the reboot took at least its timeout of {timeout} s"
         change.warn(f"VM {vm_id} may have been killed, and may have lost unsaved data: {cause}")
     wait_until(change, vm_id, True, step)
+
+
+@Endpoint("POST", "/power/onboot", "Start at boot set to {onboot} for VM {vm_id}")
+def set_onboot(change: Change, vm_id: int, onboot: bool) -> None:
+    """Set whether a container starts when its node boots.
+
+    This starts and stops nothing, and does not check a clone for conflicts.
+    """
+    change.pct(SET, onboot=onboot)
 
 
 # Starting and stopping, with and without Proxmox HA
@@ -5590,6 +5599,7 @@ PARAMETERS = {
     "description": string(PRINTABLE_LINES, 1024, "at most 1024 characters, no control characters"),
     "start": BOOLEAN,
     "full": BOOLEAN,
+    "onboot": BOOLEAN,
     "ip": ip_string(DHCP_OR_CIDR, 50, "dhcp or an address in CIDR notation, such as 192.0.2.5/24"),
     "gateway": ip_string("[0-9A-Fa-f:.]+", 45, "an IP address, such as 192.0.2.1"),
     "storage": string("[A-Za-z][A-Za-z0-9._-]+", 100, "a storage id, such as local-lvm"),

@@ -276,6 +276,7 @@ CHANGES = {
     "stop": ("POST", "/power/stop", {}),
     "shutdown": ("POST", "/power/shutdown", {}),
     "reboot": ("POST", "/power/reboot", {}),
+    "onboot": ("POST", "/power/onboot", {"onboot": True}),  # also runs pct set
 }
 
 
@@ -630,6 +631,16 @@ CASES = {
         "reboot", {"timeout": 70}, {**APPLICATION, "ha": "started"},
         ["ha-manager crm-command stop ct:104 70", "ha-manager set ct:104 --state started"],
         "Rebooted VM 104", True,
+    ),
+    "onboot starts nothing": Case(
+        "onboot", {}, {},
+        ["pct set 104 --onboot 1"],
+        "Start at boot set to True for VM 104", False,
+    ),
+    "onboot stops nothing": Case(
+        "onboot", {"onboot": "off"}, {**RUNNING_UNDER_HA, "onboot": 1},
+        ["pct set 104 --onboot 0"],
+        "Start at boot set to False for VM 104", True,
     ),
 }  # fmt: skip
 on_both_nodes = table("node", {"local": "pve1", "remote": "pve2"})
@@ -2459,6 +2470,23 @@ def test_a_clone_with_a_conflict_stays_stopped_and_loses_onboot(
     assert host.changes(node)[-1] == "pct set 105 --onboot 0"
     assert (host.is_running(105), host.config(105)["onboot"]) == (False, "0")
     assert_success(change(cluster, "start", 105), "Started VM 105")
+
+
+def test_onboot_can_be_restored_despite_a_conflict(api):
+    api.host.add(104, onboot=1, **STATIC)
+    warnings = [SHARES_21, NOT_STARTED, Mentions(105, "lost onboot", "/power/onboot")]
+    assert_success(change(api, "clone"), CLONED, warned(warnings, STOPPED_CLONE))
+    assert_success(change(api, "onboot", 105), "Start at boot set to True for VM 105")
+    status = get_data(api, "/resource/vm/status?vm_id=105")
+    assert (status["onboot"], status["status"]) == (True, "stopped")
+
+
+@table("body", {"missing": {}, "null": {"onboot": None}, "another number": {"onboot": 2}})
+def test_onboot_needs_a_boolean(api, body):
+    api.host.add(104)
+    response = api.post("/power/onboot", {"vm_id": 104, **body})
+    assert_error(response, 400, "nothing_done", error=Mentions("onboot", "true or false"))
+    assert api.host.changes() == []
 
 
 def test_a_clone_that_cannot_lose_onboot_is_incomplete(api):
@@ -15290,7 +15318,7 @@ def test_the_manuals_requests_get_400_until_their_placeholders_are_filled_in(api
         if re.search(r'vm_id(=|": )(CLONE_)?ID', block):
             run_in_shell(api, tmp_path, sleep_once + definitions() + block, CHANGE_ID="once")
     assert api.stop() == 0
-    assert re.findall(r" /\S+ (\d+) ", api.log("access_log")) == ["400"] * 23
+    assert re.findall(r" /\S+ (\d+) ", api.log("access_log")) == ["400"] * 24
     assert api.host.changes() == []
 
 
@@ -15434,13 +15462,14 @@ def test_the_nightly_job_fails_if_the_daemon_is_down(api, run_nightly_job):
 @needs("curl", "jq", "openssl")
 def test_the_manuals_clone_is_made_once_and_started_with_its_own_address(api, tmp_path):
     api.host.add(104, **STATIC)
-    key, clone, power_on = recipe("clones", "Clone a running container with a static address")
-    clone, power_on = fill_in(clone, ID=104), fill_in(power_on, CLONE_ID=100)
-    script = "sleep() { :; }\n" + definitions() + key + clone + clone + power_on
-    first, again, started = map(json.loads, run_in_shell(api, tmp_path, script).stdout.splitlines())
+    key, clone, *rest = recipe("clones", "Clone a running container with a static address")
+    steps = fill_in("".join([key, clone, clone, *rest]), ID=104, CLONE_ID=100)
+    printed = run_in_shell(api, tmp_path, "sleep() { :; }\n" + definitions() + steps).stdout
+    first, again, started, onboot = map(json.loads, printed.splitlines())
     assert first["data"] == {"vm_id": 100, "started": False}
     assert again == first
     assert started == {"status": "success", "message": "Started VM 100"}
+    assert (onboot["status"], api.host.config(100)["onboot"]) == ("success", "1")
     assert api.host.config(100)["net0"] == Mentions("ip=192.0.2.20/24", "gw=192.0.2.1")
     assert api.host.is_running(100)
 
@@ -15452,7 +15481,7 @@ def test_the_manual_starts_nothing_after_a_failed_clone(api, tmp_path):
     steps = recipe("clones", "Clone a running container with a static address")
     script = fill_in("".join(steps), ID=104)
     result = run_in_shell(api, tmp_path, "sleep() { :; }\n" + definitions() + script)
-    assert [json.loads(line)["status"] for line in result.stdout.splitlines()] == ["error"] * 2
+    assert [json.loads(line)["status"] for line in result.stdout.splitlines()] == ["error"] * 3
     assert (api.host.exists(100), api.host.is_running(100)) == (True, False)
 
 
