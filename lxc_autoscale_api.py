@@ -686,7 +686,7 @@ def clone(
     `ip` and `gateway` change only net0: a static `ip` without `gateway` keeps the source's gateway,
     and the source's static address of the other IP version is removed, with a warning. `full`
     copies a template's disks instead of linking them. If a failed clone may remain, the error has
-    its id in `data.vm_id`, and `details` names any static address that it still has from its
+    its id in `data.vm_id`, and `details` says if it still has `onboot`, or a static address of its
     source.
 
     While HA is about to start, stop or move the source, a clone gets 409, because its lock would
@@ -1800,10 +1800,13 @@ class Change:
             if self.may_have_cloned() and (not now or now[vm_id].text):
                 body["data"] = Cloned(vm_id=vm_id, started=bool(now and now[vm_id].runs))
                 ct = now.get(vm_id, self.ct)  # an unreadable clone may still be like its source
-                if kept := sorted(map(str, ct.static_addresses() & self.ct.static_addresses())):
+                shared = sorted(map(str, ct.static_addresses() & self.ct.static_addresses()))
+                kept = [f"its source's address {', '.join(shared)}"] if shared else []
+                if ct.conf.flag("onboot"):
+                    kept.append("the setting onboot")
+                if kept:
                     has = "still has" if now else "may still have"
-                    onboot = ", and the setting onboot" if ct.conf.flag("onboot") else ""
-                    facts.append(f"VM {vm_id} {has} its source's address {', '.join(kept)}{onboot}")
+                    facts.append(f"VM {vm_id} {has} {', and '.join(kept)}")
         body["details"] = "\n".join(filter(None, [error.details, *facts, self.advice(now)]))
         # Other statuses promise that nothing was done, and 503 would make clients retry.
         return Result(error.status if error.status in (409, 504) else 500, body)

@@ -2522,6 +2522,37 @@ def test_a_clone_that_fails_between_copy_and_start_loses_onboot(
     assert ("VM 105 has lost onboot" in response.body["details"]) == (onboot == "0")
 
 
+@table(
+    "command, target, fault, outcome",
+    {
+        "the start fails": ("start", 105, {"stderr": "it failed\n"}, "incomplete"),
+        "pct is killed": ("clone", 104, {"works": True, "exit_status": -signal.SIGKILL}, "unknown"),
+    },
+)
+def test_a_failed_clone_with_dhcp_says_if_it_still_has_onboot(
+    start, command, target, fault, outcome
+):
+    for onboot in 0, 1:
+        api = start()
+        api.host.add(104, onboot=onboot)
+        api.host.inject(command, target, **fault)
+        response = change(api, "clone")
+        assert_error(response, 500, outcome, details=TEXT, data=STOPPED_CLONE)
+        lines = [line for line in response.body["details"].splitlines() if "onboot" in line]
+        assert lines == ["VM 105 still has the setting onboot"] * onboot
+
+
+def test_a_failed_clone_that_cannot_be_read_may_have_onboot(start):
+    api = start(nodes=NODES, constants={"OUTAGE_SECONDS": 0})
+    api.host.add(104, node="pve2", onboot=1)
+    with api.host.hold("clone", 104):
+        request = api.background(change, api, "clone")
+        api.host.wait_until_held("clone", 104)
+        api.host.set_members(offline=["pve2"])
+    details = Mentions("VM 105 may still have the setting onboot")
+    assert_error(request.result(), 500, "incomplete", details=details, data=STOPPED_CLONE)
+
+
 def test_a_clone_loses_onboot_if_the_addresses_cannot_be_read(start):
     api = start(constants={"OUTAGE_SECONDS": 0})
     api.host.add_many([104, 106], onboot=1, net0=static_net("192.0.2.21"))
