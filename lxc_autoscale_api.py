@@ -715,6 +715,8 @@ def clone(
     lowest 1,000 deleted guests in Proxmox's graphs. Last come those that a backup job lists or
     excludes, or that have a backup's log on this node. The default is never an id that this daemon
     deleted in the last 60 s, or one in the `vm_ids` of a role that may create and delete clones.
+    Each new id leaves a graph for good. So the record does not count for an id whose graph lies
+    beyond those 1,000, unless `containers.allowed` or `unique=1` in `next-id` is set.
 
     An id from `containers.allowed` or `new_vm_id` has to satisfy `next-id` in datacenter.cfg only
     if that has `enforce=1`, which makes it binding for all containers and virtual machines. In that
@@ -847,7 +849,8 @@ def refuse_id(new_vm_id: int, pool: str | None) -> None:
 def free_ids() -> tuple[Iterator[int], str]:
     """Return the ids that a clone may get, the safest first, and the settings that select them."""
     rules = config.containers
-    permitted, unrecorded, where = next_id_ranges()
+    old_graphs = sorted(ids_with_graphs() - guests().keys())
+    permitted, unused, where = next_id_ranges(reusable=old_graphs[MAX_OLD_GRAPHS:])
     # Proxmox can leave a failed clone's id in a pool, whose keys would reach the next guest.
     taken = {*guests(), *resource_pools().by_id, *rules.protected, *rules.clone_only}
     # A program that deletes its own clones by a fixed id would destroy another's with that id.
@@ -869,15 +872,15 @@ def free_ids() -> tuple[Iterator[int], str]:
     # A used id may still be in an old response, or have backups that the clone's would prune.
     done = (each for each in operations.remembered() if not each.did_nothing)
     used = {vm_id for each in done for vm_id in each.vm_ids}
-    used.update(sorted(ids_with_graphs() - guests().keys())[:MAX_OLD_GRAPHS])
+    used.update(old_graphs[:MAX_OLD_GRAPHS])
     backed_up = ids_with_backups()
-    never_used = free_in(unrecorded, used | backed_up)
+    preferred = free_in(unused, used | backed_up)
     without_backups = free_in(permitted, backed_up)
-    return chain(never_used, without_backups, free_in(permitted, set())), where
+    return chain(preferred, without_backups, free_in(permitted, set())), where
 
 
-def next_id_ranges() -> tuple[list[range], list[range], str]:
-    """Return the permitted ids, the same without used-guest-ids, and a phrase for errors."""
+def next_id_ranges(reusable: list[int]) -> tuple[list[range], list[range], str]:
+    """Return the permitted ids, those of them that count as unused, and a phrase for errors."""
     found = re.search(r"(?m)^next-id:(.*)", read_pve("datacenter.cfg"))
     options = parse_properties(found[1].strip() if found else "")
     if not config.containers.allowed:
@@ -892,9 +895,12 @@ def next_id_ranges() -> tuple[list[range], list[range], str]:
     if lower > MAX_ID:
         cause = f"next-id in datacenter.cfg starts at {lower}, but ids above {MAX_ID}"
         raise ApiError(409, f"{cause} cannot be used with this API; send new_vm_id")
-    unrecorded = list(unused_ranges(read_pve("virtual-guest/used-guest-ids"), lower, upper))
-    is_unique = BOOLEANS.get(options.get("unique", "").lower())
-    return (unrecorded if is_unique else [range(lower, upper)]), unrecorded, where
+    unused = list(unused_ranges(read_pve("virtual-guest/used-guest-ids"), lower, upper))
+    if BOOLEANS.get(options.get("unique", "").lower()):
+        return unused, unused, where
+    if not config.containers.allowed:  # without that limit, each clone would leave a new graph
+        unused += [range(vm_id, vm_id + 1) for vm_id in reusable if lower <= vm_id < upper]
+    return [range(lower, upper)], sorted(unused, key=attrgetter("start")), where
 
 
 class Claim(NamedTuple):

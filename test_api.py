@@ -3293,6 +3293,28 @@ def test_only_the_lowest_deleted_guests_with_graphs_are_avoided(start, limit, ne
     assert clone_with_any_id(api) == new_id
 
 
+def test_default_ids_stop_leaving_new_graphs_despite_the_record_of_used_ids(start):
+    """The deleted guests are 101 to 106. Only 102 has left no graph, and 101 and 103 are lowest."""
+    graphs = {f"graphs/pve-vm-9.0/{vm_id}": "" for vm_id in (100, 101, 103, 104, 105, 106)}
+    record = {"pve/virtual-guest/used-guest-ids": "100-106\n"}
+
+    def first_ids(next_id="", allowed=(), files=None):
+        constants = {"MAX_OLD_GRAPHS": 2, "REPLACE_SECONDS": 0}
+        api = start(containers={"allowed": allowed}, constants=constants)
+        api.host.add(100)
+        settings = {"pve/datacenter.cfg": f"next-id: {next_id}\n"}
+        add_files(api.host, graphs | record | settings | (files or {}))
+        return [clone_with_any_id(api) for _ in range(3)]
+
+    assert first_ids() == [104, 105, 106]
+    assert first_ids("lower=105") == [105, 106, 107]
+    assert first_ids("upper=105") == [104, 101, 102]
+    assert first_ids(files={"vzdump/lxc-104.log": ""}) == [105, 106, 107]
+    assert first_ids(files={"pve/virtual-guest/used-guest-ids": "103-106\n"}) == [102, 104, 105]
+    assert first_ids("unique=1") == [107, 108, 109]
+    assert first_ids(allowed=[100, 104, 107]) == [107, 104, None]
+
+
 def test_an_id_that_the_client_sends_may_have_backups(api):
     api.host.add(104)
     add_files(api.host, {"vzdump/lxc-105.log": "", "graphs/pve2-vm/105": ""})
