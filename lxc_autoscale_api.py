@@ -562,11 +562,12 @@ def roll_back(change: Change, vm_id: int, snapshot_name: str) -> None:
     Under HA, the daemon stops a running container before it asks Proxmox for the rollback. So the
     container is restarted even if Proxmox then refuses, for example because a storage is offline,
     or because another tool has taken a newer ZFS snapshot, which the daemon cannot see. If one of
-    the commands may still be running, or the container has been locked meanwhile, as by a backup,
-    the daemon does not ask HA for the start. But `pct` may already have asked, so check whether the
-    container runs, even after a 200. `details` or a warning has the command that starts it; run
-    that only once the container's tasks have ended and its lock is gone. If the lock stays, follow
-    "Repairing a locked container" in docs/troubleshooting.md instead.
+    the commands may still be running, the cluster has not confirmed a write of `pct`, or the
+    container has been locked meanwhile, as by a backup, the daemon does not ask HA for the start.
+    But `pct` may already have asked, so check whether the container runs, even after a 200.
+    `details` or a warning has the command that starts it; run that only once the container's tasks
+    have ended and its lock is gone. If the lock stays, follow "Repairing a locked container" in
+    docs/troubleshooting.md instead.
 
     On ZFS, a rollback that fails midway leaves the container stopped. While Ceph is down, changes
     fail after 1 to 5 minutes, and a rollback leaves the container stopped and locked.
@@ -1603,7 +1604,9 @@ def start_again_under_ha(change: Change, vm_id: int) -> None:
         now = change.read(ha_state, vm_id)
         # HA must not start a container that is locked or may still be rolling back. If it has
         # given up already, it gets no request, and the error says how to clear that state.
-        is_busy = any(map(Step.may_go_on, change.steps)) or change.fetch_now(vm_id).conf.lock
+        last = change.steps[-1]  # an unconfirmed request to HA leaves no task and no lock
+        is_harmless = last.command is HA_MANAGER and re.search(UNCONFIRMED, last.last_line)
+        is_busy = (last.may_go_on() and not is_harmless) or change.fetch_now(vm_id).conf.lock
         if not is_busy or (now and now.state == "error"):
             settle_through_ha(change, vm_id, runs=True)
             change.repairs.clear()
@@ -2710,6 +2713,8 @@ NO_WORKER = "start(ing)? worker failed"  # pct could not fork its task (PVE::RES
 # nothing was started, because the systemd unit of its previous run was still ending.
 NO_PID = "unable to get PID for CT|pid fd$"
 NO_HOTPLUG = "unable to hotplug"  # not the word alone, which a refused name may contain
+# pmxcfs could not confirm a write. Other nodes may have it, and it can still show on this one.
+UNCONFIRMED = r"atomic file '/etc/pve/[^']*' failed: Input/output error"
 # pct gave up waiting, or could not write its list of tasks. What it began may go on.
 GAVE_UP = any_of("(?<!- )got timeout", "command timed out", "monitor socket", "/pve/tasks/")
 # If rsync's parent is killed, a clone prints only this, and exits 0 (run_fork in PVE::Tools).
@@ -2857,8 +2862,9 @@ class Step:
         return any(re.search(pattern, line) for line in self.out)
 
     def may_go_on(self) -> bool:
-        """Return whether the connection broke, a signal ended pct, or pct gave up waiting."""
-        return self.exit is None or self.exit < 0 or bool(re.search(GAVE_UP, self.error or ""))
+        """Return whether it was cut off, gave up waiting, or left a write unconfirmed."""
+        is_cut_off = self.exit is None or self.exit < 0  # by a broken connection or a signal
+        return is_cut_off or bool(re.search(any_of(GAVE_UP, UNCONFIRMED), self.error or ""))
 
     def is_refused(self) -> bool:
         """Return whether its error proves that it did nothing, whatever others did meanwhile."""
@@ -2886,7 +2892,7 @@ def outcome_of(steps: list[Step], before: Containers, now: Containers) -> Outcom
     if not steps:
         return NOTHING_DONE  # no command was started
     if any(step.may_go_on() for step in steps):
-        return UNKNOWN  # a task may still be running
+        return UNKNOWN  # a task may still be running, or a write may still show
     if len(steps) > 1:
         return INCOMPLETE  # what the earlier steps did remains
     (step,) = steps

@@ -7348,6 +7348,8 @@ OLD_FILE_LOCK = "can't lock file '/var/lock/lxc/pve-config-104.lock' - got timeo
 STORAGE_LOCK = "can't lock file '/var/lock/pve-manager/pve-storage-zfs' - got timeout"
 MIGRATION_LOCK = "can't lock file '/var/lock/pve-manager/pve-migrate-104' - got timeout"
 WRITE_DENIED = "unable to open file '/etc/pve/nodes/pve/lxc/104.conf.tmp.9' - Permission denied"
+UNCONFIRMED = "close (rename) atomic file '/etc/pve/{}' failed: Input/output error"
+UNCONFIRMED_CONFIG = UNCONFIRMED.format("nodes/pve/lxc/104.conf")
 NO_PID = "unable to get PID for CT 104 (not running?)"
 NO_QUORUM = "cluster not ready - no quorum?"
 IN_USE = "Logical volume pve/x in use."
@@ -7529,6 +7531,9 @@ def test_a_start_that_finds_no_process_names_both_causes(fail_change, stderr):
         "monitor socket": (
             "start", False, "problem with monitor socket, but continuing anyway", {}, 500
         ),
+        "unconfirmed lock": ("snapshot", True, UNCONFIRMED_CONFIG, {}, 500),
+        "unconfirmed setting": ("set", True, UNCONFIRMED_CONFIG, {}, 500),
+        "unconfirmed size": ("resize", True, UNCONFIRMED_CONFIG, EXITS_0, 500),
     },
 )  # fmt: skip
 def test_a_failure_whose_task_may_go_on_is_unknown(
@@ -8609,6 +8614,7 @@ def test_a_start_that_fails_under_ha_does_not_hide_why_the_rollback_failed(api):
     {
         "pct is killed": {"exit_status": -signal.SIGKILL},
         "pct gives up waiting": {"stderr": "'storage-nas'-locked command timed out - aborting\n"},
+        "its lock is unconfirmed": {"stderr": UNCONFIRMED_CONFIG},
     },
 )
 def test_ha_is_not_asked_to_start_a_container_that_may_still_be_rolling_back(api, fault):
@@ -8617,6 +8623,14 @@ def test_ha_is_not_asked_to_start_a_container_that_may_still_be_rolling_back(api
     details = Mentions(f"run on node 'proxmox': {HA_START}")
     assert_error(change(api, "rollback"), 500, "unknown", details=details)
     assert api.host.changes() == [HA_STOP, "pct rollback 104 old --start 1"]
+
+
+def test_ha_restarts_the_container_after_an_unconfirmed_request_for_its_stop(api):
+    api.host.add(104, snapshots=["old"], **RUNNING_UNDER_HA)
+    error = UNCONFIRMED.format("ha/crm_commands")
+    api.host.inject("ha-stop", 104, works=True, stderr=error)
+    assert_error(change(api, "rollback"), 500, "unknown", error=error, details=Mentions(HA_START))
+    assert (api.host.changes(), api.host.is_running(104)) == ([HA_STOP, HA_START], True)
 
 
 def test_ha_is_not_asked_to_start_a_container_after_ssh_broke_in_its_rollback(cluster):
@@ -14698,7 +14712,7 @@ NEAR_MISSES = {
         ("CT 105 already exists on node 'a'", "volume 'vm-105-disk-0' already exists"),
         ("guest ID 105 was used before", "clone failed: guest ID 105 was used before"),
         (ID_TAKEN, f"clone failed: {ID_TAKEN}"),
-        (ID_TAKEN, ID_TAKEN.replace("File exists", "Input/output error")),
+        (ID_TAKEN, ID_TAKEN.replace("File exists", "Device or resource busy")),
         (ID_TAKEN, ID_TAKEN.replace("nodes/pve1/lxc/105.conf", "firewall/105.fw")),
     ],
     "SET_LIVE": [(NO_PID, "unable to get memory usage"), ("open /proc/7 pid fd", "pid fd closed")],

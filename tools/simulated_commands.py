@@ -307,7 +307,12 @@ def ha_manager(arguments):
     log_call()
     if arguments[:2] == ["crm-command", "stop"]:
         service, timeout = arguments[2:]
-        request_from_ha(service.removeprefix("ct:"), "stopped", timeout)
+        vm_id = service.removeprefix("ct:")
+        fault = injected_fault("ha-stop", vm_id)
+        if not fault or fault["works"]:
+            request_from_ha(vm_id, "stopped", timeout)
+        if fault:
+            return end_with(fault)
     elif arguments[0] == "set" and arguments[2:] == ["--state", "started"]:
         request_from_ha(arguments[1].removeprefix("ct:"), "started")
     else:

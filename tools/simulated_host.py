@@ -497,6 +497,7 @@ class Host:
         A negative exit status is a signal.
         The command does its normal work first only if `works` is true. `lock` and `running` are the
         state in which it leaves the container.
+        With ("ha-stop", id), the command that asks HA for a stop fails.
         With ("ha-start", id), HA fails to start a container and gives up.
         With ("clone-setup", id), a clone fails after the copy, and pct removes it.
         """
