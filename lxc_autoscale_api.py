@@ -4570,7 +4570,8 @@ def ha_state(vm_id: int) -> HAState | None:
     return HAState(
         wanted="stopped" if resource.get("state") in ("stopped", "disabled") else "started",
         state=service.get("state", ""),
-        has_request=f"ct:{vm_id}" in _read_pve("ha/crm_commands").split(),
+        # A request is a line of words or, since VE 9.3, of JSON.
+        has_request=f"ct:{vm_id}" in re.findall(r"ct:\d+", _read_pve("ha/crm_commands")),
         has_started=bool(service.get("running")),
     )
 

@@ -8445,6 +8445,15 @@ def test_a_stop_that_waits_for_the_ha_manager_forbids_a_reboot(api, vm_id, statu
     assert (change(api, "reboot").status, api.host.changes()) == (status, commands)
 
 
+def test_a_migration_that_ha_has_queued_as_json_forbids_only_that_containers_clone(api):
+    api.host.add_many([104, 1040], **RUNNING_UNDER_HA)
+    request = '{"node":"pve2","options":{"skip-config-check":"1"},"sid":"ct:1040","task":"migrate"}'
+    write_file(api.host.pve / "ha/crm_commands", request + "\n")
+    assert_error(change(api, "clone", 1040), 409, "nothing_done", error=Mentions(1040, "HA"))
+    assert api.host.changes() == []
+    assert_success(change(api, "clone"), CLONED, STARTED_CLONE)
+
+
 @table(
     "source, has_request, fact",
     {
