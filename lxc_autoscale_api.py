@@ -1777,9 +1777,10 @@ class Change:
         for step in self.steps:
             if step.command is CLONE:
                 # A create or a restore holds the file lock of its id. A clone's task also takes
-                # that lock, but has printed something by then.
-                refusals = NOT_CLONED if step.out else any_of(NOT_CLONED, CONFIG_LOCK)
-                return not re.search(refusals, step.error or "")
+                # that lock, but has printed something by then, as it has after a mere warning.
+                before_task = any_of(NOT_CLONED, CONFIG_LOCK, ID_NOT_RECORDED)
+                refusals = NOT_CLONED if step.out else before_task
+                return step.may_go_on() or not re.search(refusals, step.error or "")
         return False
 
     def fetch_remains(self) -> Containers:
@@ -2686,7 +2687,7 @@ STORAGE_REFUSAL = any_of(
     STORAGE_AWAY,
     r"can't lock file '/var/lock/pve-manager/pve-storage-",
     r"storage '[^']*' (is disabled|does not exist|is not available on node)",
-    r"no such (logical volume|volume group)|unable to parse volume ID",
+    r"no such (logical volume|volume group)|unable to parse volume ID|volume \S+ does not exist",
     r"can't activate LV|\bactivating LV '[^']*' failed",  # thick LVM and LVM-thin
     r"cannot open '[^']*': dataset does not exist|Could not determine current size",
     r"[Ii]nsufficient free space|not enough free space|free space in thin pool \S+ reached",
@@ -2706,6 +2707,8 @@ ID_REFUSED = any_of(
 # pct clone checks its source's lock only before it creates anything (clone_vm in PVE::API2::LXC).
 SOURCE_REFUSED = any_of(r"^CT is locked \(", MIGRATED)
 NOT_CLONED = any_of(SOURCE_REFUSED, ID_REFUSED)
+# Without unique=1 in next-id, pct prints this as a warning, and goes on (PVE::GuestID).
+ID_NOT_RECORDED = r"^unable to record guest ID \d+ "
 CONFIG_LOCK = r"^can't lock file '[^']*/pve-config-"
 MIGRATION_LOCK = r"^can't lock file '[^']*/pve-migrate-"  # a replication holds it, too
 NO_WORKER = "start(ing)? worker failed"  # pct could not fork its task (PVE::RESTEnvironment)
@@ -2804,7 +2807,7 @@ DELSNAPSHOT = Command(
 CLONE = Command(
     "pct clone",
     SOURCE_REFUSED,
-    any_of(EARLY_CHECK, ID_REFUSED, STORAGE_REFUSAL),
+    any_of(EARLY_CHECK, ID_REFUSED, ID_NOT_RECORDED, STORAGE_REFUSAL),
     locks=("disk", "create"),
 )
 ROLLBACK = Command(
@@ -2823,7 +2826,7 @@ ROLLBACK_AND_START = ROLLBACK._replace(
 )
 DESTROY = Command(
     "pct destroy",
-    EARLY_CHECK,
+    any_of(EARLY_CHECK, r"^unable to destroy CT \d+ - "),
     locks=("destroyed",),
     aftermath="Some volumes may be destroyed already. Fix the cause, and delete the rest.",
 )
@@ -2928,7 +2931,7 @@ STATUSES = [
             r"a template|too many|file exists|not available|in use|busy|dependent clones",
             r"no space left|out of space|free space|quota exceeded|is protected|replication",
             r"no such (\w+ )?volume|error opening image|unable to parse volume",
-            r"(volume|storage|dataset) ('\S+' )?(does not exist|is disabled)",
+            r"(volume|storage|dataset) (\S+ )?(does not exist|is disabled)",
             r"could not (find|determine)",
         ),
     ),

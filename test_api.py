@@ -7350,6 +7350,12 @@ MIGRATION_LOCK = "can't lock file '/var/lock/pve-manager/pve-migrate-104' - got 
 WRITE_DENIED = "unable to open file '/etc/pve/nodes/pve/lxc/104.conf.tmp.9' - Permission denied"
 UNCONFIRMED = "close (rename) atomic file '/etc/pve/{}' failed: Input/output error"
 UNCONFIRMED_CONFIG = UNCONFIRMED.format("nodes/pve/lxc/104.conf")
+NOT_RECORDED = (
+    "unable to record guest ID {} as used"
+    " - cfs-lock 'file-virtual-guest_used-guest-ids' error: got lock request timeout"
+)
+NO_IMAGE = "volume 'local:104/vm-104-disk-0.raw' does not exist"
+NO_DATASET = "volume subvol-104-disk-0 does not exist on storage local-zfs"
 NO_PID = "unable to get PID for CT 104 (not running?)"
 NO_QUORUM = "cluster not ready - no quorum?"
 IN_USE = "Logical volume pve/x in use."
@@ -7396,9 +7402,17 @@ def fail_change(start):
         ),
         "stop, lock timeout": ("stop", True, OLD_FILE_LOCK, GETS_LOCKED, 409),
         "reboot, not running": ("reboot", True, "VM 104 not running", STOPS, 409),
+        "destroy, id not recorded": (
+            "destroy", True, "unable to destroy CT 104 - " + NOT_RECORDED.format(104), STOPS, 503
+        ),
         # pct refuses, and the container is unchanged.
         "clone, no quorum": ("clone", False, NO_QUORUM, {}, 503),
         "clone from a snapshot, no quorum": ("clone", True, NO_QUORUM, {}, 503),
+        "clone, id not recorded": ("clone", False, NOT_RECORDED.format(105), {}, 503),
+        "clone, missing image": ("clone", False, f"clone failed: {NO_IMAGE}", {}, 409),
+        "clone, missing dataset": ("clone", False, f"clone failed: {NO_DATASET}", {}, 409),
+        "resize, missing image": ("resize", False, NO_IMAGE, {}, 409),
+        "start, missing dataset": ("start", False, NO_DATASET, {}, 409),
         "snapshot, lock timeout": ("snapshot", True, FILE_LOCK, {}, 409),
         "rollback, lock timeout": ("rollback", False, FILE_LOCK, {}, 409),
         "rollback, not the newest": (
@@ -7460,6 +7474,7 @@ def test_a_failure_without_effect_is_nothing_done(
         "rollback, write denied": ("rollback", True, WRITE_DENIED, STOPS, 500),
         "snapshot, lock remains": ("snapshot", True, IN_USE, {"lock": "snapshot"}, 409),
         "reboot, no process": ("reboot", True, NO_PID, STOPS, 409),
+        "reboot, missing dataset": ("reboot", True, NO_DATASET, STOPS, 409),
         # The command may have done work that is not visible.
         "memory while running, write denied": ("memory", True, WRITE_DENIED, {}, 500),
         "destroy, write denied": ("destroy", False, WRITE_DENIED, {}, 500),
@@ -7507,6 +7522,33 @@ def test_a_failure_with_a_possible_effect_is_incomplete(
 ):
     response = fail_change(kind, running, stderr, fault)
     assert_error(response, status, "incomplete", details=Mentions(stderr, "pct "))
+
+
+@table(
+    "fault, outcome, data",
+    {
+        "pct refuses, so the id is somebody else's": ({}, "nothing_done", None),
+        "pct only warns, and its task dies": (
+            {"stdout": "creating a clone of container 104 with ID 105\n"},
+            "incomplete",
+            STOPPED_CLONE,
+        ),
+        "pct only warns, and is killed": (
+            {"exit_status": -signal.SIGKILL},
+            "unknown",
+            STOPPED_CLONE,
+        ),
+    },
+)
+def test_whose_container_has_an_id_that_could_not_be_recorded(api, fault, outcome, data):
+    api.host.add(104)
+    api.host.inject("clone", 104, stderr=NOT_RECORDED.format(105), **fault)
+    with api.host.hold("clone", 104):
+        request = api.background(change, api, "clone")
+        api.host.wait_until_held("clone", 104)
+        api.host.add(105, lock="create")
+    body = request.result().body
+    assert (body["outcome"], body.get("data")) == (outcome, data)
 
 
 @pytest.mark.parametrize("stderr", [NO_PID, "failed to open /proc/7 pid fd"], ids=["PID", "pid fd"])
@@ -14702,6 +14744,7 @@ NEAR_MISSES = {
         (STORAGE_LOCK, "can't lock file '/var/lock/other' - got timeout"),
         ("storage 'a' is disabled", "storage 'a' is full"),
         ("no such logical volume pve/a", "no such file or directory"),
+        (NO_DATASET, "volume subvol-104-disk-0 was resized, but its path does not exist"),
         ("can't activate LV 'a'", "can't deactivate LV 'a'"),
         ("activating LV 'a/b' failed: c", "deactivating LV 'a/b' failed: c"),
         ("unable to parse volume ID 'a'", "unable to parse volume size"),
@@ -14724,6 +14767,7 @@ NEAR_MISSES = {
         (ID_TAKEN, ID_TAKEN.replace("File exists", "Device or resource busy")),
         (ID_TAKEN, ID_TAKEN.replace("nodes/pve1/lxc/105.conf", "firewall/105.fw")),
     ],
+    "DESTROY": [("unable to destroy CT 104 - no quorum!", NOT_RECORDED.format(104))],
     "SET_LIVE": [(NO_PID, "unable to get memory usage"), ("open /proc/7 pid fd", "pid fd closed")],
     "ROLLBACK": [(MIGRATION_LOCK, f"start failed: {MIGRATION_LOCK}")],
     "ROLLBACK_AND_START": [(BACKUP_LOCK, f"start failed: {BACKUP_LOCK}")],
