@@ -1269,9 +1269,10 @@ def delete_clone(change: Change, vm_id: int) -> None:
     A template gets 403. So does a container whose own Notes lack the sentence
     `lxc_autoscale_api may delete VM ID.` with its id; if it is locked, it gets 409 instead.
 
-    Since pve-container 6.1.11, a busy or offline volume stays, with a warning. A volume that has
-    the container's id but is not in its configuration also stays. On btrfs, freeing the space takes
-    5 to 40 s or more.
+    Since pve-container 6.1.11, a busy or offline volume stays, with a warning. On VE 9.3, so does
+    one that a shared storage needs over 60 s to remove, or that thick LVM fails to wipe. A volume
+    that has the container's id but is not in its configuration also stays. On btrfs, freeing the
+    space takes 5 to 40 s or more.
 
     A deletion or rollback gets 403 if another container would lose data on a shared volume. Equal
     names on two nodes are separate volumes only on LVM-thin, ZFS, btrfs and `local`, and only if
@@ -2737,16 +2738,18 @@ PREAMBLE = any_of(
 )
 # This line is harmless only if the storage was away: then there was nothing to clean up.
 CLEANUP = "snapshot create failed: starting cleanup$"
-# Lines on stdout that a client should see as warnings.
+# Lines on stdout that a client should see as warnings. Similar ones can quote a secret.
 WARNING = any_of(
     "WARN: ",
     "hookscript error ",
     "Failed to remove ",
     "can't lock file ",
-    "unable to apply pending change ",  # a container may start without its new mount point
+    "unable to apply (the )?pending changes? ",  # a container may lack its new mount point
     "ignore deletion of ",  # a deletion leaves the volumes of others
+    "ERROR: (cleanup failed for lv|can't activate LV) ",  # thick LVM keeps a deleted volume
     # These name a configuration line that Proxmox drops when it writes the file (parse_pct_config).
     r"vm \d+ - (unable to parse config: |lxc\.rootfs\.|property 'delete')",
+    r"vm \d+ - unable to parse value of '\w+' - unknown setting ",
 )
 # What a resize prints on stdout if the file system has grown with the volume, and if it has not.
 GROWN = r"^The filesystem on .* is now \d+"

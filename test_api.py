@@ -7877,6 +7877,13 @@ NOT_DELETED = "ignore deletion of 'local-zfs:subvol-106-disk-1', CT 104 isn't th
 GENERATED_KEY = "vm 104 - lxc.rootfs.path: lxc.rootfs.path is auto generated from rootfs"
 MISPLACED_KEY = "vm 104 - property 'delete' is only allowed in [pve:pending]"
 DEPRECATED_KEY = "vm 104 - lxc.id_map is deprecated and was renamed to lxc.idmap"
+UNKNOWN_KEY = "vm 104 - unable to parse value of 'onbot' - unknown setting 'onbot'"
+BAD_VALUE = "vm 104 - unable to parse value of 'cores' - type check failed - got 'hunter2'"
+STILL_PENDING = "unable to apply the pending changes of CT 104 - storage 'nas' is disabled"
+KEPT_VOLUMES = [
+    "ERROR: cleanup failed for lv vm-104-disk-0: blkdiscard failed",
+    "ERROR: can't activate LV '/dev/thick/del-vm-104-disk-1' to zero-out its data: exit code 5",
+]
 
 
 @table(
@@ -7895,6 +7902,14 @@ DEPRECATED_KEY = "vm 104 - lxc.id_map is deprecated and was renamed to lxc.idmap
         "generated key": ("snapshot", f"{GENERATED_KEY}\n", "", [GENERATED_KEY]),
         "misplaced key": ("snapshot", f"{MISPLACED_KEY}\n", "", [MISPLACED_KEY]),
         "deprecated key": ("snapshot", f"{DEPRECATED_KEY}\n", "", []),
+        "unknown key, but no value": ("snapshot", f"{UNKNOWN_KEY}\n{BAD_VALUE}", "", [UNKNOWN_KEY]),
+        "pending changes after a stop": ("reboot", STILL_PENDING, "", [STILL_PENDING]),
+        "kept volumes, but no other error": (
+            "destroy",
+            "\n".join([*KEPT_VOLUMES, "ERROR: the hook's token hunter2 has expired"]),
+            "",
+            KEPT_VOLUMES,
+        ),
     },
 )
 def test_which_output_of_a_successful_command_is_a_warning(api, command, stdout, stderr, warnings):
