@@ -3400,8 +3400,9 @@ def show_status(vm_id: int) -> Success[ContainerStatus]:
       its containers from starting. According to its changelog, pve-manager 9.2.22 corrects that
       measurement.
     - A raw `lxc.cgroup2.cpu.max` line counts as cpulimit, which it overrides at each start.
-    - For `cpu`, the CPUs of a raw `lxc.cgroup2.cpuset.cpus` line take the place of `cores`. The
-      line is ignored unless it is a plain list such as `0-3,8`.
+    - With a raw `lxc.cgroup2.cpuset.cpus` or `lxc.cgroup.cpuset.cpus` line, the CPUs in the cgroup
+      of a running container of this node take the place of `cores` in `cpu`. Otherwise a plain list
+      such as `0-3,8` in the former line does, although it applies only from the next start.
     - As in Proxmox, disk traffic is counted again for each stacked device, such as the layers of
       LVM-thin. On ZFS, writes and most reads are not counted.
     - After a rollback has shrunk the root disk, `disk_used` is null until the next report. A shrink
@@ -3810,13 +3811,8 @@ class Section(NamedTuple):
 
     @property
     def pinned_cpus(self) -> int:
-        """How many CPUs a raw list such as `0-3,8` names, which overrides `cores`; 0 if none."""
-        text = dict(self.raw_lines).get("lxc.cgroup2.cpuset.cpus", "")
-        if not text or not all(CPU_RANGE.fullmatch(item) for item in text.split(",")):
-            return 0
-        # Its ranges may overlap or be huge, so count what they leave out.
-        gaps = unused_ranges(text.replace(",", "\n"), 0, sys.maxsize)
-        return sys.maxsize - sum(map(len, gaps))
+        """How many CPUs a raw line names, which overrides `cores` at a start; 0 if none."""
+        return count_cpus(dict(self.raw_lines).get("lxc.cgroup2.cpuset.cpus", ""))
 
     def size(self, disk: str) -> int | None:
         return self.disks[disk].size if disk in self.disks else None
@@ -3967,6 +3963,15 @@ def unused_ranges(text: str, lower: int, upper: int) -> Iterator[range]:
         yield range(lower, min(first, upper))
         lower = max(lower, first, last + 1)  # a reversed range has no ids
     yield range(lower, upper)
+
+
+def count_cpus(text: str) -> int:
+    """Return how many CPUs a plain list such as `0-3,8` names; 0 for any other text."""
+    if not text or not all(CPU_RANGE.fullmatch(item) for item in text.split(",")):
+        return 0
+    # Its ranges may overlap or be huge, so count what they leave out.
+    gaps = unused_ranges(text.replace(",", "\n"), 0, sys.maxsize)
+    return sys.maxsize - sum(map(len, gaps))
 
 
 def parse_size(text: str) -> int | None:
@@ -4617,11 +4622,13 @@ class Observation(NamedTuple):
     runs: bool | None = None
     usage: Usage = Usage()
     last_backup: float | None = None
+    effective_cpus: int = 0  # of a running container with a raw cpuset line; 0 if unknown
 
     def cpu_limit(self) -> float | None:
         """Return how many CPUs it may use."""
         conf = self.ct.conf
-        limits = [limit for limit in (conf.pinned_cpus or conf.cores, conf.cpulimit) if limit]
+        cpus = self.effective_cpus or conf.pinned_cpus or conf.cores
+        limits = [limit for limit in (cpus, conf.cpulimit) if limit]
         reported = self.usage.cpus if self.runs else None
         return min(limits) if limits else reported or cpus_of(self.ct.node)
 
@@ -4648,13 +4655,22 @@ def observe(containers: list[Container], measure: bool = True) -> list[Observati
         if runs and measure:
             measured = read_cgroup(ct.vm_id, pids, traffic.get(ct.vm_id))
             usage = Usage._make(old if new is None else new for new, old in zip(measured, usage))
-        observations.append(Observation(ct, volumes, runs, usage, last_backup(ct)))
+        cpus = read_effective_cpus(ct) if runs else 0
+        observations.append(Observation(ct, volumes, runs, usage, last_backup(ct), cpus))
     measurable = [
         seen for seen in observations if seen.volumes and seen.runs and seen.ct.node.local
     ]
     if measure and measurable:
         measure_volumes(measurable)
     return observations
+
+
+def read_effective_cpus(ct: Container) -> int:
+    """A raw cpuset line applies only from the next start, and one with the old key never does."""
+    keys = "lxc.cgroup2.cpuset.cpus", "lxc.cgroup.cpuset.cpus"
+    if not any(key in keys for key, _ in ct.conf.raw_lines):
+        return 0
+    return count_cpus((read_text(f"{cgroup(ct.vm_id)}/ns/cpuset.cpus.effective") or "").strip())
 
 
 def usable_report(ct: Container, last: Reports) -> ContainerReport | None:

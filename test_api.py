@@ -10616,6 +10616,32 @@ def test_the_status_and_the_metric_follow_pinned_cpus(api, settings, reported_cp
     assert metrics(api)['container_cpu_limit_cores{container_id="104"}'] == cpu
 
 
+@table(
+    "line, cpu_elsewhere",
+    {
+        "a line that does not apply yet": ("lxc.cgroup2.cpuset.cpus: 0-11", 12),
+        "a line that is no plain list": ("lxc.cgroup2.cpuset.cpus: 0-7:2/4", 4),
+        "the old key": ("lxc.cgroup.cpuset.cpus: 0-11", 4),
+    },
+)
+def test_a_pinned_container_has_the_cpus_of_its_cgroup_while_it_runs_on_this_node(
+    cluster, line, cpu_elsewhere
+):
+    host = cluster.host
+    host.add(104, running=True, cores=4, lines=[line])
+    host.add(105, running=True, cores=4, lines=[line], node="pve2")
+    host.add(106, running=True, cores=4)
+    for vm_id in 104, 105, 106:
+        write_file(host.cgroup(vm_id) / "ns/cpuset.cpus.effective", "1,5\n")
+        host.report_container(vm_id, cpus=4, cpu=0.5)
+    assert_status_and_list_show(cluster, cores=4, cpu=2, cpu_usage=100)
+    assert metrics(cluster)['container_cpu_limit_cores{container_id="104"}'] == 2
+    assert [row["cpu"] for row in get_data(cluster, "/resource/vm/list")] == [2, cpu_elsewhere, 4]
+
+    write_file(host.cgroup(104) / "pids.current", "0\n")  # a stop can leave an empty cgroup
+    assert_status_and_list_show(cluster, status="stopped", cpu=cpu_elsewhere)
+
+
 def test_cpu_usage_is_relative_to_a_lower_cpulimit(cluster):
     cluster.host.add(104, node="pve2", cores=2, cpulimit=1)
     cluster.host.report_container(104, cpus=2, cpu=0.25)
