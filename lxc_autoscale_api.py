@@ -678,11 +678,11 @@ def clone(
 
     A static address is a conflict if a node has it, if another container has it (even a stopped
     one, but not a template), or if any container uses it as a gateway. A passed disk without
-    `deny-write=1` is a conflict. Loop devices are not if there are over three, or /dev/loop-control
-    is passed too. Unless the source is a template, these are conflicts too: an address that may be
-    set inside the guest, a physical network card, and a raw mount of NFS or of the host (outside
-    /dev, /proc and /sys) without `ro` or `create=file`. Two simultaneous clones with one address
-    may both stay stopped.
+    `deny-write=1` is a conflict. Loop devices are not if there are over three, or a raw mount
+    passes /dev/loop-control. Unless the source is a template, these are conflicts too: an address
+    that may be set inside the guest, a physical network card, and a raw mount of NFS or of the host
+    (outside /dev, /proc and /sys) without `ro` or `create=file`. Two simultaneous clones with one
+    address may both stay stopped.
 
     `ip` and `gateway` change only net0: a static `ip` without `gateway` keeps the source's gateway,
     and the source's static address of the other IP version is removed, with a warning. `full`
@@ -1163,13 +1163,14 @@ def warn_of_inherited_settings(change: Change, clone_id: int, ip: str) -> bool:
 def passed_disks(conf: Section) -> list[str]:
     """Return the host's disks to which a container can write. A device node ignores `ro`."""
     paths = [mount.source for mount in conf.raw_mounts()]
+    has_loop_control = "/dev/loop-control" in paths  # Proxmox never passes it with devN
     for key, value in conf.values.items():
         if re.fullmatch(r"dev\d+", key):
             options = parse_properties(value, default_key="path")
             if not BOOLEANS.get(options.get("deny-write", "").lower()):
                 paths.append(options.get("path", ""))
     loops = {path for path in paths if re.fullmatch(r"/dev/loop\d+", path)}
-    if "/dev/loop-control" in paths or len(loops) > 3:  # a supply: each guest takes a free one
+    if has_loop_control or len(loops) > 3:  # a supply: each guest takes a free one
         paths = [path for path in paths if path not in loops]
     disk = r"/dev/(sd|x?vd|nvme|mmcblk|md|dm-|loop\d|zd|d?rbd|disk/|zvol/|mapper/(?!control$))"
     return [path for path in paths if re.match(disk, path)]

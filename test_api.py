@@ -3045,13 +3045,12 @@ PARTITIONS = ["loop0", "loop0p1", "loop0p2", "loop0p3"]
 @table(
     "names, disks",
     {
-        "with their control": (["loop0", "loop-control"], []),
         "three": (THREE_LOOPS, THREE_LOOPS),
         "four": ([*THREE_LOOPS, "loop3"], []),
         "all": ([f"loop{number}" for number in range(256)], []),
         "one of three is passed twice": ([*THREE_LOOPS, "loop0"], THREE_LOOPS),
         "one with partitions": (PARTITIONS, PARTITIONS),
-        "beside a disk": (["loop-control", "loop0", "sdb"], ["sdb"]),
+        "beside a disk": ([*THREE_LOOPS, "loop3", "sdb"], ["sdb"]),
     },
 )
 def test_a_supply_of_loop_devices_is_no_conflict(api, line, names, disks):
@@ -3060,6 +3059,13 @@ def test_a_supply_of_loop_devices_is_no_conflict(api, line, names, disks):
     api.host.append_to_config(104, *lines)
     warnings = [Mentions(f"the disk /dev/{name} ") for name in disks]
     assert_success(change(api, "clone"), CLONED, held_back(*warnings) if disks else STARTED_CLONE)
+
+
+def test_only_a_raw_mount_of_their_control_makes_loop_devices_a_supply(api):
+    api.host.add(104, dev0="/dev/loop0", dev1="/dev/loop-control")
+    assert_success(change(api, "clone"), CLONED, held_back(Mentions("the disk /dev/loop0 ")))
+    api.host.append_to_config(104, "lxc.mount.entry: /dev/loop-control a none bind,create=file")
+    assert_success(change(api, "clone", new_vm_id=106), TEXT, {"vm_id": 106, "started": True})
 
 
 def test_a_templates_passed_disk_is_a_conflict(api):
