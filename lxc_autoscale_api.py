@@ -3838,6 +3838,7 @@ class Section(NamedTuple):
 SECTION_HEADER = re.compile(r"(?m)^\[([\w:-]+)\][^\S\n]*$")
 RAW_LINE = re.compile(r"(lxc\.[a-z0-9_.-]+)(?::|\s*=)(.*)")
 RAW_CPU_QUOTA = "lxc.cgroup2.cpu.max"
+RAW_CPUSETS = {"lxc.cgroup2.cpuset.cpus", "lxc.cgroup.cpuset.cpus"}
 CPU_RANGE = re.compile(r"[0-9]{1,18}(-[0-9]{1,18})?")
 DEFAULT_INIT = "/sbin/init"
 SETTING_LINE = re.compile(r"([a-z][a-z_]*[0-9]*):\s*(\S.*)")
@@ -4623,13 +4624,16 @@ class Observation(NamedTuple):
     runs: bool | None = None
     usage: Usage = Usage()
     last_backup: float | None = None
-    effective_cpus: int = 0  # of a running container with a raw cpuset line; 0 if unknown
 
     def cpu_limit(self) -> float | None:
         """Return how many CPUs it may use."""
         conf = self.ct.conf
-        cpus = self.effective_cpus or conf.pinned_cpus or conf.cores
-        limits = [limit for limit in (cpus, conf.cpulimit) if limit]
+        pinned = conf.pinned_cpus
+        # A raw line applies only from the next start, and one with the old key never does.
+        if self.runs and self.ct.node.local and dict(conf.raw_lines).keys() & RAW_CPUSETS:
+            effective = read_text(f"{cgroup(self.ct.vm_id)}/ns/cpuset.cpus.effective")
+            pinned = count_cpus(effective.strip()) if effective else pinned
+        limits = [limit for limit in (pinned or conf.cores, conf.cpulimit) if limit]
         reported = self.usage.cpus if self.runs else None
         return min(limits) if limits else reported or cpus_of(self.ct.node)
 
@@ -4656,22 +4660,13 @@ def observe(containers: list[Container], measure: bool = True) -> list[Observati
         if runs and measure:
             measured = read_cgroup(ct.vm_id, pids, traffic.get(ct.vm_id))
             usage = Usage._make(old if new is None else new for new, old in zip(measured, usage))
-        cpus = read_effective_cpus(ct) if runs else 0
-        observations.append(Observation(ct, volumes, runs, usage, last_backup(ct), cpus))
+        observations.append(Observation(ct, volumes, runs, usage, last_backup(ct)))
     measurable = [
         seen for seen in observations if seen.volumes and seen.runs and seen.ct.node.local
     ]
     if measure and measurable:
         measure_volumes(measurable)
     return observations
-
-
-def read_effective_cpus(ct: Container) -> int:
-    """A raw cpuset line applies only from the next start, and one with the old key never does."""
-    keys = "lxc.cgroup2.cpuset.cpus", "lxc.cgroup.cpuset.cpus"
-    if not any(key in keys for key, _ in ct.conf.raw_lines):
-        return 0
-    return count_cpus((read_text(f"{cgroup(ct.vm_id)}/ns/cpuset.cpus.effective") or "").strip())
 
 
 def usable_report(ct: Container, last: Reports) -> ContainerReport | None:
