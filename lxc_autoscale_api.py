@@ -86,7 +86,7 @@ from typing import (
 )
 from urllib.parse import parse_qsl, unquote
 
-VERSION = "4.0.0"
+VERSION = "4.1.0"
 CONFIG_PATH = "/etc/lxc_autoscale_ml/lxc_autoscale_api.yaml"
 SAMPLE_KEY = "your-secret-api-key"
 
@@ -1350,7 +1350,8 @@ def shut_down_container(change: Change, vm_id: int, timeout: int = 60) -> None:
     """Graceful shutdown. It fails after about twice the timeout if the container ignores it.
 
     Like a reboot, it first waits for a start that is under way, and gets 409 if that takes longer
-    than the timeout. A guest such as NixOS can still miss either request in its first seconds.
+    than the timeout. Behind this daemon's own start, it is queued like any change, whatever its
+    timeout. A guest such as NixOS can still miss either request in its first seconds.
     """
     set_power(change, SHUTDOWN, vm_id, timeout=timeout, forceStop=False)
 
@@ -5620,7 +5621,9 @@ PRINTABLE_LINES = r"[^\x00-\x09\x0b\x0c\x0e-\x1f\x7f-\x9f]*"
 DHCP_OR_CIDR = "(dhcp|[0-9A-Fa-f:.]+/([89]|[1-9][0-9]|1[0-2][0-9]))"
 PARAMETERS = {
     "vm_id": integer(MIN_ID, MAX_ID, examples=[MAX_ID]),
-    "new_vm_id": integer(MIN_ID, MAX_ID, "default: a free id, if possible one that was never used"),
+    "new_vm_id": integer(
+        MIN_ID, MAX_ID, "default: a free id, if possible one that counts as unused"
+    ),
     "new_vm_name": string(rf"{DNS_LABEL}(\.{DNS_LABEL})*", 63, "a hostname of 1 to 63 characters"),
     "cores": integer(1, 128),
     "memory": integer(64, 1048576, "MB"),
