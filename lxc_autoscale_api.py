@@ -716,8 +716,8 @@ def clone(
     lowest 1,000 deleted guests in Proxmox's graphs. Last come those that a backup job lists or
     excludes, or that have a backup's log on this node. The default is never an id that this daemon
     deleted in the last 60 s, or one in the `vm_ids` of a role that may create and delete clones.
-    Each new id leaves a graph for good. So the record does not count for an id whose graph lies
-    beyond those 1,000, unless `containers.allowed` or `unique=1` in `next-id` is set.
+    Each new id leaves a graph for good. So VE 9.3's record does not count for an id whose graph
+    lies beyond those 1,000, unless `containers.allowed` or `unique=1` in `next-id` is set.
 
     An id from `containers.allowed` or `new_vm_id` has to satisfy `next-id` in datacenter.cfg only
     if that has `enforce=1`, which makes it binding for all containers and virtual machines. In that
@@ -1608,11 +1608,12 @@ def start_again_under_ha(change: Change, vm_id: int) -> None:
         # HA must not start a container that is locked or may still be rolling back. If it has
         # given up already, it gets no request, and the error says how to clear that state.
         last = change.steps[-1]  # an unconfirmed request to HA leaves no task and no lock
-        is_harmless = last.command is HA_MANAGER and re.search(UNCONFIRMED, last.last_line)
-        is_busy = (last.may_go_on() and not is_harmless) or change.fetch_now(vm_id).conf.lock
+        is_unconfirmed = last.command is HA_MANAGER and re.search(UNCONFIRMED, last.last_line)
+        is_busy = (last.may_go_on() and not is_unconfirmed) or change.fetch_now(vm_id).conf.lock
         if not is_busy or (now and now.state == "error"):
-            settle_through_ha(change, vm_id, runs=True)
-            change.repairs.clear()
+            has_asked = settle_through_ha(change, vm_id, runs=True)
+            if has_asked or not is_unconfirmed:  # otherwise HA may yet get that stop
+                change.repairs.clear()
 
 
 def refuse_impossible_rollback(ct: Container, name: str) -> None:
@@ -1780,10 +1781,10 @@ class Change:
         for step in self.steps:
             if step.command is CLONE:
                 # A create or a restore holds the file lock of its id. A clone's task also takes
-                # that lock, but has printed something by then, as it has after a mere warning.
+                # that lock, but has printed something by then. ID_NOT_RECORDED may be a warning.
                 before_task = any_of(NOT_CLONED, CONFIG_LOCK, ID_NOT_RECORDED)
-                refusals = NOT_CLONED if step.out else before_task
-                return step.may_go_on() or not re.search(refusals, step.error or "")
+                refusals = NOT_CLONED if step.out or step.may_go_on() else before_task
+                return not re.search(refusals, step.error or "")
         return False
 
     def fetch_remains(self) -> Containers:
@@ -1810,15 +1811,16 @@ class Change:
         body = error.body(outcome)
         facts = [*map(str, self.steps), *map(str, now.values()), *dict.fromkeys(self.warnings)]
         for vm_id in self.before.keys() - {self.vm_id}:
-            if self.may_have_cloned() and (not now or now[vm_id].text):
+            is_there = vm_id in now and bool(now[vm_id].text)
+            if self.may_have_cloned() and (is_there or not now or outcome == UNKNOWN):
                 body["data"] = Cloned(vm_id=vm_id, started=bool(now and now[vm_id].runs))
-                ct = now.get(vm_id, self.ct)  # an unreadable clone may still be like its source
+                ct = now[vm_id] if is_there else self.ct  # an unseen clone may be like its source
                 shared = sorted(map(str, ct.static_addresses() & self.ct.static_addresses()))
                 kept = [f"its source's address {', '.join(shared)}"] if shared else []
                 if ct.conf.flag("onboot"):
                     kept.append("the setting onboot")
                 if kept:
-                    has = "still has" if now else "may still have"
+                    has = "still has" if is_there else "may still have"
                     facts.append(f"VM {vm_id} {has} {', and '.join(kept)}")
         body["details"] = "\n".join(filter(None, [error.details, *facts, self.advice(now)]))
         # Other statuses promise that nothing was done, and 503 would make clients retry.
@@ -5621,9 +5623,7 @@ PRINTABLE_LINES = r"[^\x00-\x09\x0b\x0c\x0e-\x1f\x7f-\x9f]*"
 DHCP_OR_CIDR = "(dhcp|[0-9A-Fa-f:.]+/([89]|[1-9][0-9]|1[0-2][0-9]))"
 PARAMETERS = {
     "vm_id": integer(MIN_ID, MAX_ID, examples=[MAX_ID]),
-    "new_vm_id": integer(
-        MIN_ID, MAX_ID, "default: a free id, if possible one that counts as unused"
-    ),
+    "new_vm_id": integer(MIN_ID, MAX_ID, "default: a free id, if possible an unused one"),
     "new_vm_name": string(rf"{DNS_LABEL}(\.{DNS_LABEL})*", 63, "a hostname of 1 to 63 characters"),
     "cores": integer(1, 128),
     "memory": integer(64, 1048576, "MB"),

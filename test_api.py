@@ -2553,6 +2553,13 @@ def test_a_failed_clone_that_cannot_be_read_may_have_onboot(start):
     assert_error(request.result(), 500, "incomplete", details=details, data=STOPPED_CLONE)
 
 
+def test_a_clone_that_may_yet_appear_is_named_with_its_onboot(api):
+    api.host.add(104, onboot=1)
+    api.host.inject("clone", 104, stderr=UNCONFIRMED.format("nodes/pve/lxc/105.conf"))
+    details = Mentions("VM 105 may still have the setting onboot")
+    assert_error(change(api, "clone"), 500, "unknown", details=details, data=STOPPED_CLONE)
+
+
 def test_a_clone_loses_onboot_if_the_addresses_cannot_be_read(start):
     api = start(constants={"OUTAGE_SECONDS": 0})
     api.host.add_many([104, 106], onboot=1, net0=static_net("192.0.2.21"))
@@ -8703,6 +8710,15 @@ def test_ha_restarts_the_container_after_an_unconfirmed_request_for_its_stop(api
     api.host.inject("ha-stop", 104, works=True, stderr=error)
     assert_error(change(api, "rollback"), 500, "unknown", error=error, details=Mentions(HA_START))
     assert (api.host.changes(), api.host.is_running(104)) == ([HA_STOP, HA_START], True)
+    assert "run on node" not in operations(api)[0]["details"]
+
+
+def test_a_rollback_advises_the_start_if_its_unconfirmed_stop_may_still_come(api):
+    api.host.add(104, snapshots=["old"], **RUNNING_UNDER_HA)
+    api.host.inject("ha-stop", 104, stderr=UNCONFIRMED.format("ha/crm_commands"))
+    details = Mentions(f"run on node 'proxmox': {HA_START}")
+    assert_error(change(api, "rollback"), 500, "unknown", details=details)
+    assert api.host.changes() == [HA_STOP]
 
 
 def test_ha_is_not_asked_to_start_a_container_after_ssh_broke_in_its_rollback(cluster):
