@@ -899,7 +899,7 @@ def next_id_ranges(reusable: list[int]) -> tuple[list[range], list[range], str]:
     unused = list(unused_ranges(read_pve("virtual-guest/used-guest-ids"), lower, upper))
     if BOOLEANS.get(options.get("unique", "").lower()):
         return unused, unused, where
-    if not config.containers.allowed:  # without that limit, each clone would leave a new graph
+    if not config.containers.allowed:  # nothing else bounds the graphs that new ids leave
         unused += [range(vm_id, vm_id + 1) for vm_id in reusable if lower <= vm_id < upper]
     return [range(lower, upper)], sorted(unused, key=attrgetter("start")), where
 
@@ -1605,14 +1605,15 @@ def start_again_under_ha(change: Change, vm_id: int) -> None:
     if change.has_begun:
         change.repairs.append(f"ha-manager set ct:{vm_id} --state started")
         now = change.read(ha_state, vm_id)
+        last = change.steps[-1]  # only the last command can have failed
+        is_stop_unconfirmed = last.command is HA_MANAGER and re.search(UNCONFIRMED, last.last_line)
+        may_go_on = last.may_go_on() and not is_stop_unconfirmed  # that leaves no task and no lock
         # HA must not start a container that is locked or may still be rolling back. If it has
         # given up already, it gets no request, and the error says how to clear that state.
-        last = change.steps[-1]  # an unconfirmed request to HA leaves no task and no lock
-        is_unconfirmed = last.command is HA_MANAGER and re.search(UNCONFIRMED, last.last_line)
-        is_busy = (last.may_go_on() and not is_unconfirmed) or change.fetch_now(vm_id).conf.lock
+        is_busy = may_go_on or change.fetch_now(vm_id).conf.lock
         if not is_busy or (now and now.state == "error"):
             has_asked = settle_through_ha(change, vm_id, runs=True)
-            if has_asked or not is_unconfirmed:  # otherwise HA may yet get that stop
+            if has_asked or not is_stop_unconfirmed:  # otherwise HA may yet get that stop
                 change.repairs.clear()
 
 
@@ -1781,7 +1782,8 @@ class Change:
         for step in self.steps:
             if step.command is CLONE:
                 # A create or a restore holds the file lock of its id. A clone's task also takes
-                # that lock, but has printed something by then. ID_NOT_RECORDED may be a warning.
+                # that lock, but has printed something by then. ID_NOT_RECORDED is only a warning
+                # if the task has begun, and a pct that was cut off may have begun it silently.
                 before_task = any_of(NOT_CLONED, CONFIG_LOCK, ID_NOT_RECORDED)
                 refusals = NOT_CLONED if step.out or step.may_go_on() else before_task
                 return not re.search(refusals, step.error or "")
