@@ -23,7 +23,8 @@ STEP_SECONDS = 0.5
 UPTIME_SECONDS = 60  # at the beginning; a container that has just started has no cpu_usage
 
 INTRODUCTION = """\
-Simulated host with containers 104 and 106 (running) and 107 (stopped), in {directory}
+Simulated host with containers 104 and 106 (running), 107 (stopped) and 108 (a template),
+in {directory}
 The load rises and falls every three minutes. A running clone of 104 takes half of its load.
 Open {url}/ in a browser for a list of the endpoints.
 Press Ctrl-C to stop. Try these requests in another terminal:
@@ -43,7 +44,8 @@ curl -sS -H "X-API-Key: $KEY" "{url}/snapshot/list?vm_id=104"
 {post} '{{"vm_id": 104, "snapshot_name": "backup_20241224"}}' -X DELETE {url}/snapshot/delete
 {post} '{{"vm_id": 104, "new_vm_id": 105, "new_vm_name": "test_clone"}}' {url}/clone/create
 {post} '{{"vm_id": 105}}' {url}/power/start
-{post} '{{"vm_id": 105}}' -X DELETE {url}/clone/delete
+{post} '{{"vm_id": 105, "name": "test_clone"}}' -X DELETE {url}/clone/delete
+{post} '{{"vm_id": 108, "new_vm_name": "worker-01"}}' {url}/clone/create
 curl -sS -H "X-API-Key: $KEY" "{url}/resource/node/status?node_name=proxmox"
 curl -sS -H "X-API-Key: $KEY" {url}/resource/cluster/status
 curl -sS {url}/metrics | grep 104
@@ -139,6 +141,9 @@ def run_demo(directory, port, command):
     resources = {"cores": 4, "memory": 8192, "mp0": volume}
     host.add(106, running=True, hostname="db-01", tags="db", notes="", **resources)
     host.add(107, hostname="batch", cores=None, tags="batch", notes="")
+    host.add(
+        108, template=1, hostname="debian", rootfs="local-lvm:base-108-disk-0,size=8G", notes=""
+    )
     host.add_to_pool("web", 104)
     started = time.time() - UPTIME_SECONDS
     for vm_id in (104, 106):

@@ -540,6 +540,7 @@ def pct_clone(options, vm_id, new_id):
     for name in config:
         if name == "rootfs" or name.startswith("mp"):
             storage, _, volume = config[name].replace(f"-{vm_id}-", f"-{new_id}-").partition(":")
+            volume = volume.replace("base-", "vm-")  # only a template's volumes are named base-
             config[name] = f"{options.get('storage', storage)}:{volume}"
         if name.startswith("net"):
             config[name] = set_option(config[name], "hwaddr", random_mac())
