@@ -716,7 +716,7 @@ def end_with(fault):
     return fault["exit_status"]
 
 
-# pveum, pvesm, lvcreate, zfs, df, du and dmesg
+# pveum, pvesm, lvcreate, zfs, df, du, ls and dmesg
 
 
 def pveum(arguments):
@@ -822,6 +822,20 @@ def du(arguments):
     return 0
 
 
+def ls(arguments):
+    """List a directory of another node, which is beside this node's, with the suffix .NODE."""
+    log_call()
+    (path,) = arguments
+    wait_while_held("ls", this_node())
+    if fault := injected_fault("ls", this_node()):
+        return end_with(fault)
+    if not os.path.isdir(f"{path}.{this_node()}"):
+        raise CommandError(f"ls: cannot access '{path}': No such file or directory", 2)
+    for name in sorted(os.listdir(f"{path}.{this_node()}")):
+        print(name)
+    return 0
+
+
 def dmesg(arguments):
     """Print the node's kernel log; see `Host.log_in_kernel`."""
     log_call()
@@ -908,6 +922,7 @@ COMMANDS = {
     "zfs": zfs,
     "df": df,
     "du": du,
+    "ls": ls,
     "dmesg": dmesg,
     "ssh": ssh,
 }

@@ -5,7 +5,7 @@ The directory contains:
     bin/        the simulated commands; this is the daemon's whole PATH
     pve/        /etc/pve
     cgroup/     /sys/fs/cgroup; a running container has a directory in cgroup/lxc
-    vzdump/     /var/log/vzdump
+    vzdump/     /var/log/vzdump; that of another node is vzdump.NODE, if a test creates it
     graphs/     /var/lib/rrdcached/db, if a test creates it
     meminfo     /proc/meminfo
     swappiness  /proc/sys/vm/swappiness
@@ -492,8 +492,8 @@ class Host:
     ):
         """Make a command print this output and exit with this status, until `clear_fault`.
 
-        `command` and `target` are a pct command or "pveum" with a container id, "ssh" or "pvesm"
-        with a node, or "list", "lvs", "lvcreate" or "dmesg" with "all".
+        `command` and `target` are a pct command or "pveum" with a container id, "ssh", "pvesm"
+        or "ls" with a node, or "list", "lvs", "lvcreate" or "dmesg" with "all".
         A negative exit status is a signal.
         The command does its normal work first only if `works` is true. `lock` and `running` are the
         state in which it leaves the container.
