@@ -155,12 +155,25 @@ class Daemon(Client):
         }
         self.process = spawn(["--config", self.config_path], environment, host.directory)
         try:
-            wait_until(lambda: self.process.poll() is not None or self.is_listening())
+            wait_until(lambda: self.process.poll() is not None or self.is_serving())
             if self.process.poll() is not None:
                 raise RuntimeError(f"the daemon did not start: {self.log('stderr')}")
         except BaseException:
             self.close()
             raise
+
+    def is_serving(self):
+        """Return whether the daemon handles an empty connection, which it neither logs nor counts.
+
+        An open port is not enough: the daemon listens before it creates and reads its records.
+        """
+        try:
+            with self.connect() as sock:
+                sock.shutdown(socket.SHUT_WR)
+                read_until_closed(sock)
+        except OSError:
+            return False
+        return True
 
     def client(self, address="127.0.0.1", source=None, tls=None):
         """Return a client that connects in another way."""
