@@ -120,7 +120,7 @@ groups:
             The oldest snapshot of container {{ $labels.container_id }} ({{ $labels.name }}) on {{ $labels.instance }}
             is {{ $value | humanizeDuration }} old.
       # The last backup is missing, has failed, or is older than two days.
-      # A backup that fails early, such as on an unavailable storage, does not count as failed.
+      # After an early failure, such as an unavailable storage, the previous backup still counts as the last.
       # With two backup jobs, a good one can hide a failing one.
       # After a migration or rename, this can fire until the container's next backup.
       - alert: LxcContainerWithoutBackup
